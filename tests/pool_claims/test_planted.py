@@ -59,6 +59,8 @@ async def test_a_stopped_consumer_that_takes_others_along(monkeypatch: pytest.Mo
         before = await workers[0].rest()
         with monkeypatch.context() as planted:
             planted.setattr(Route, "deliver", _shared_limit)
+            # The bug is in a delivery: a sweep between two of them would end the stopped one without meeting it.
+            planted.setattr(Tunnel, "_sweep", lambda _self, _now: None)
             # Deltas for far longer than the stopped one's channel holds out.
             seen = await p6_stopped_consumer.played(made, 4, 600, with_stopped=True)
         await p6_stopped_consumer.settled(checks, made, workers[0], seen, before, 4, 1)

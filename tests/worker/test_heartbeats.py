@@ -52,11 +52,14 @@ async def test_residency_travels_as_changes_that_a_router_can_follow() -> None:
         await other.finish()
         await router.beat()
         await router.beat()
-        followed = follow(router.beats)
+        heard = len(router.beats)
         router.ask_snapshot()
-        await until(lambda: router.beats[-1].snapshot)
+        # The next heartbeat may come in the same frame: the snapshot need never be the last one heard.
+        await until(lambda: any(beat.snapshot for beat in router.beats[heard:]))
+        snapshot = next(beat for beat in router.beats[heard:] if beat.snapshot)
+        followed = follow(router.beats[:heard])
         names = {resident.hash for beat in router.beats for resident in beat.resident}
-        assert held(followed, names) == held(follow(router.beats[-1:]), names)
+        assert held(followed, names) == held(follow([snapshot]), names)
         assert chain.chunks[0].hash not in held(followed, names)
         assert held(followed, names)
 
