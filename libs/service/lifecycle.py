@@ -27,6 +27,7 @@ Exit codes: 0 ordered end on a signal; 1 could not start, or background work cra
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -254,10 +255,14 @@ async def serve(settings: S, build: Build[S]) -> int:
             received.append(which)
             service.stop(which.name)
 
+        async def built(made: Service) -> None:
+            await build(settings, made)
+            _settle_heap()
+
         for which in signals:
             loop.add_signal_handler(which, on_signal, which)
         try:
-            await service._life(lambda made: build(settings, made))
+            await service._life(built)
         finally:
             for which in signals:
                 loop.remove_signal_handler(which)
@@ -280,6 +285,14 @@ def main(settings_type: type[S], build: Build[S], argv: list[str] | None = None)
         sys.stderr.write(f"{error}\n")
         sys.exit(EXIT_SETTINGS)
     sys.exit(run(settings, build))
+
+
+def _settle_heap() -> None:
+    """What a start leaves lives as long as the process, and no collection need walk it again. A full one holds every
+    thread up meanwhile: 0.2 s for the 400,000 objects of torch and transformers, in the middle of a burst.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def _loop_factory(wanted: bool) -> Callable[[], asyncio.AbstractEventLoop] | None:

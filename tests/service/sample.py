@@ -7,6 +7,7 @@ fault.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 from collections.abc import AsyncIterator
@@ -64,6 +65,7 @@ async def build(settings: SampleSettings, service: Service) -> None:
     service.metrics.export("", Counters(seen=3))
 
     async def drain(within: float) -> None:
+        say(f"walked-{any(one is service for one in gc.get_objects())}")
         say(f"drain-{within:.0f}")
         if fault == "stuck-drain":
             await asyncio.Event().wait()

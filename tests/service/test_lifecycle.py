@@ -82,6 +82,13 @@ async def serving(service: Sample) -> tuple[int, int]:
     return port, metrics
 
 
+async def test_collections_do_not_walk_what_the_start_has_made() -> None:
+    async with sample() as service:
+        await serving(service)
+        service.process.send_signal(signal.SIGTERM)
+        assert await service.until("walked-") == "False"
+
+
 async def test_sigterm_ends_in_order() -> None:
     async with sample() as service:
         port, metrics = await serving(service)
