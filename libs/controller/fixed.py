@@ -178,7 +178,7 @@ class FixedCosts:
 
 def first_ms(own_ms: float, fixed_ms: float) -> float:
     """A first token with what is fixed."""
-    return max(own_ms + fixed_ms, _LEAST_SHARE * own_ms)
+    return own_ms + fixed_ms if fixed_ms >= 0 else max(own_ms + fixed_ms, _LEAST_SHARE * own_ms)
 
 
 def part_of(first_token_ms: float, fixed_ms: float) -> float:

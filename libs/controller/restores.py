@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from libs.controller import table
@@ -36,7 +37,8 @@ class Read(NamedTuple):
     resident: int  # onto so many tokens
 
 
-class Reader(NamedTuple):
+@dataclass(slots=True)
+class Reader:
     """A worker as a reader: its costs (`Table.columns`), the wait ahead in ms, and ms a prompt token."""
 
     values: Sequence[float]
@@ -56,12 +58,12 @@ class Best:
     __slots__ = ("paying", "reads", "usable")
 
     def __init__(self) -> None:
-        self.reads: list[Read | None] = [None] * _TIERS
+        self.reads: dict[int, Read] = {}
         self.usable = self.paying = 0
 
     def take(self, read: Read) -> None:
         """Keeps it if it is quicker; of equals the one that leans on less."""
-        other = self.reads[read.tier]
+        other = self.reads.get(read.tier)
         if other is None or read < other:
             self.reads[read.tier] = read
 
@@ -84,29 +86,30 @@ class Restores:
         return self._windowed(reader, resident) if self._windows else self._straight(reader, resident)
 
     def _straight(self, reader: Reader, resident: int) -> Best:
+        # For every worker that is scored: calls of `zip`, `min` and `max` would take as long as all the arithmetic.
         ends, values = self.ends, reader.values
         begin, found = bisect_right(ends, resident), Best()
         stage, fixed = values[table.PER_BYTE + _GPU], values[table.LATENCY + _GPU] + reader.first_ms
         loaded, latency, read = 0.0, 0.0, 0
         farthest, used = -1, 0
-        for run, places in zip(self.runs, reader.places, strict=True):
-            last = min(run.last, self._until - 1)
+        for at, run in enumerate(self.runs):
+            last = run.last if run.last < self._until else self._until - 1
             if last < begin:
                 continue
-            first = max(run.first, begin)
+            first, places = run.first if run.first > begin else begin, reader.places[at]
             if last < first or -1 in places:
                 break
-            rate = 0.0  # ms a node
-            for place, size in zip(places, run.sizes, strict=True):
-                rate += size * values[table.PER_BYTE + place]
+            rate, size = 0.0, 0  # ms and bytes a node
+            for group, place in enumerate(places):
+                size += run.sizes[group]
+                rate += run.sizes[group] * values[table.PER_BYTE + place]
                 if not used >> place & 1:
                     used |= 1 << place
                     latency += values[table.LATENCY + place]
-                    farthest = max(farthest, place)
+                    farthest = used.bit_length() - 1
             least = resident + values[table.BREAK_EVEN + farthest]
             paying = first if ends[first] >= least else bisect_left(ends, least, first)
             found.usable += last - first + 1
-            size = sum(run.sizes)
             if paying <= last:
                 found.paying += last - paying + 1
                 before = loaded + latency

@@ -142,7 +142,8 @@ class Run:
     def places(self, slot: int, order: Sequence[int]) -> tuple[int, ...]:
         """By group, the first of `order` (places in SOURCES) from which the worker in the slot can read; -1 = none."""
         found = []
-        for memory, disks, durable in zip(self.memory, self.disks, self.durable, strict=True):
+        for group, durable in enumerate(self.durable):
+            memory, disks = self.memory[group], self.disks[group]
             own_memory, own_disk = memory >> slot & 1, disks >> slot & 1
             for place in order:
                 if place == _OBJECT:

@@ -8,8 +8,7 @@ what will be ranked becomes an object.
 from __future__ import annotations
 
 import math
-from bisect import insort
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -23,7 +22,7 @@ from libs.controller.restores import Best, Read, Reader, Restores
 from libs.controller.sources import Sources
 from libs.controller.table import SOURCES, Table
 
-_GPU = len(SOURCES)  # the place of staging in a table's tiers
+_RECOMPUTED, _RESIDENT = Tier.NONE, Tier.GPU
 
 
 @dataclass(slots=True)
@@ -86,47 +85,43 @@ class Ways:
         self.length, self.wanted, self.now_ms, self.most = length, wanted, now_ms, most
         self._per_token = table.per_token(length)
         self._restores = Restores(sources, length, limit) if sources.any else None
-        self.pruned: Counter[str] = Counter()
+        self.pruned: defaultdict[str, int] = defaultdict(int)
         self.found: list[Way] = []
         self.able = self.looked_at = 0
-        self._times: list[float] = []  # of `found`, ascending
+        self._times: list[float] = []  # of `found`
+        self._limit_ms = math.inf  # what takes longer is not ranked
 
     def look_at(self, slots: Iterable[tuple[float, int]]) -> None:
         """Workers with their bounds, ascending; behind what may be ranked none is looked at."""
         for bound, slot in slots:
-            if bound > self.limit_ms:
+            if bound > self._limit_ms:
                 break
             before = len(self.found)
             self._worker(slot)
             self.looked_at += 1
             self.able += len(self.found) > before
-
-    @property
-    def limit_ms(self) -> float:
-        """What takes longer is not ranked."""
-        if self.most is None or len(self._times) < self.most:
-            return math.inf
-        return max(self._times[self.most - 1], policy.band_ms(self._times[0], self.knobs))
+            if self.most is not None and len(self._times) >= self.most:
+                self._times.sort()
+                self._limit_ms = max(self._times[self.most - 1], policy.band_ms(self._times[0], self.knobs))
 
     def best(self) -> list[Way]:
         """Those that may be ranked."""
-        limit = self.limit_ms
-        return [way for way in self.found if way.ttft_ms <= limit]
+        return [way for way in self.found if way.ttft_ms <= self._limit_ms]
 
     def _worker(self, slot: int) -> None:
         values = self.table.columns[slot]
         wait = max(values[rows.REST], values[rows.IDLE_AT] - self.now_ms)
-        queue, per_token, first = wait * values[rows.BY_QUEUE], float(self._per_token[slot]), values[rows.FIRST]
-        terms, device = Terms(slot, wait, queue, per_token, first), int(self.prefixes.device[slot])
-        fits = self._fits(values, 0)
+        queue, per_token, first = wait * values[rows.BY_QUEUE], self._per_token.item(slot), values[rows.FIRST]
+        terms, device = Terms(slot, wait, queue, per_token, first), self.prefixes.device.item(slot)
+        fits = self.wanted <= values[rows.ROOM]
         if fits:
-            self._take(Way(queue + self.length * per_token + first, terms, Tier.NONE, 0, 0))
+            self._take(Way(queue + self.length * per_token + first, terms, _RECOMPUTED, 0, 0))
         else:
             self.pruned["capacity"] += 1
-        fits_device = device > 0 and self._fits(values, device)
+        fits_device = device > 0 and (fits or self._fits(values, device))
         if fits_device:
             ttft_ms = queue + (self.length - device) * per_token + first
-            self._take(Way(ttft_ms, terms, Tier.GPU, device, device, self.prefixes.names[device]))
+            self._take(Way(ttft_ms, terms, _RESIDENT, device, device, self.prefixes.names[device]))
         elif device:
             self.pruned["capacity"] += 1
         coming = self.prefixes.coming.get(slot)
@@ -142,8 +137,7 @@ class Ways:
         way.first_ms = first_ms(own_ms, self.fixed[way.tier])
         way.ttft_ms += way.first_ms - own_ms
         self.found.append(way)
-        if self.most is not None:
-            insort(self._times, way.ttft_ms)
+        self._times.append(way.ttft_ms)
 
     def _fits(self, values: list[float], resident: int) -> bool:
         """Whether free and evictable pages cover the demand; the resident prefix itself is protected, not evictable."""
@@ -173,29 +167,27 @@ class Ways:
     def _restored(self, terms: Terms, reader: Reader, device: int, fits: bool, fits_device: bool) -> None:
         """Restores on top of the device's prefix, and from lower tiers alone: of each tier the better one."""
         assert self._restores is not None
-        reads: list[Read | None] = [None] * len(SOURCES)
+        reads: dict[int, Read] = {}
         if device:
             on_top = self._restores.best(reader, device)
             self._count(on_top, fits_device)
             if fits_device:
                 reads = on_top.reads
-        if not device or any([place >= 0 and reads[place] is None for places in reader.places for place in places]):
+        if not device or any([place >= 0 and place not in reads for places in reader.places for place in places]):
             # What is read from a tier onto the prefix is read from it sooner than alone.
             alone = self._restores.best(reader, 0)
             self._count(alone, fits)
             if fits:
-                reads = [one or other for one, other in zip(reads, alone.reads, strict=True)]
-        for place, read in enumerate(reads):
-            if read is not None:
-                self.pruned["dominated"] -= 1
-                self._take(self._way(terms, reader, SOURCES[place], read))
+                reads = alone.reads | reads
+        for read in reads.values():
+            self.pruned["dominated"] -= 1
+            self._take(self._way(terms, reader, read))
 
     def _count(self, best: Best, fits: bool) -> None:
         self.pruned["break-even"] += best.usable - best.paying
         self.pruned["dominated" if fits else "capacity"] += best.paying
 
-    def _way(self, terms: Terms, reader: Reader, tier: Tier, read: Read) -> Way:
-        restore_ms = reader.stage_ms(read.size)
-        way = Way(read.ttft_ms, terms, tier, read.boundary, read.resident, "", read.load_ms, restore_ms)
-        way.size, way.link, way.begin = read.size, read.link, read.begin
-        return way
+    def _way(self, terms: Terms, reader: Reader, read: Read) -> Way:
+        ttft_ms, boundary, size, load_ms, place, link, begin, resident = read
+        restore_ms = reader.stage_ms(size)
+        return Way(ttft_ms, terms, SOURCES[place], boundary, resident, "", load_ms, restore_ms, size, link, begin)

@@ -70,12 +70,12 @@ def every_node(found: Restores, reader: Reader, resident: int) -> Best:
 
 def same(one: Best, other: Best) -> None:
     assert (one.usable, one.paying) == (other.usable, other.paying)
-    for here, there in zip(one.reads, other.reads, strict=True):
-        assert (here is None) == (there is None)
-        if here is not None and there is not None:
-            assert here.ttft_ms == pytest.approx(there.ttft_ms)
-            if here.link == there.link:
-                assert here == pytest.approx(there)
+    assert one.reads.keys() == other.reads.keys()
+    for tier, here in one.reads.items():
+        there = other.reads[tier]
+        assert here.ttft_ms == pytest.approx(there.ttft_ms)
+        if here.link == there.link:
+            assert here == pytest.approx(there)
 
 
 @settings(max_examples=400, deadline=None)
@@ -110,6 +110,5 @@ def test_a_read_leans_on_as_little_as_it_can() -> None:
         Read(6.0, 0, 0, 0.0, 3, 0, 0, 0),
     ):
         best.take(read)
-    taken = best.reads[3]
-    assert taken is not None and taken.boundary == 256
+    assert best.reads[3].boundary == 256
     assert table.SOURCES[3] is Tier.OBJECT
