@@ -5,11 +5,15 @@ goes to another router (or to the same one, reconnected) with what was delivered
 sequence of tokens. Tries and waits are bounded. Cancelling the call, for a client that has gone, sends a
 CancelRequest and closes the route at once: nothing is left behind here, and the router and its worker stop at their
 next boundary.
+
+A router without room refuses a new request. A stream that has begun asks the routers in turn until its deadline: when
+one is lost, all its streams come to the others at once.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -47,6 +51,7 @@ Take = Callable[[Sequence[int]], Awaitable[bool]]
 _DEADLINE_SLACK_S = 0.5
 # How long a caller that wants no more waits for the router to say how it was served: one round trip, else never mind.
 _LAST_WORD_S = 0.5
+_ROOM_S = (0.05, 0.45)  # between two submissions that find no room: drawn, so that streams do not ask in step
 
 log = get_logger(__name__)
 
@@ -78,6 +83,10 @@ class UpstreamCounters:
 
 class _RouterLostError(Exception):
     """The route ended without a terminal delivery."""
+
+
+class _NoRoomError(Exception):
+    """The router, or the tunnel to it, did not take the request."""
 
 
 class Upstream:
@@ -137,6 +146,11 @@ class Upstream:
                 )
                 progress.router_lost()
                 lost = tunnel
+            except _NoRoomError as error:
+                if not progress.delivered:
+                    raise overloaded(str(error), 1.0) from None
+                lost, tries = tunnel, tries - 1  # a refusal is no loss
+                await asyncio.sleep(random.uniform(*_ROOM_S))  # noqa: S311 - spread, not a secret
 
     async def _open(self, tunnel: Tunnel, progress: Progress, remaining_ms: int) -> Route:
         submission = AttachMessage(submit=progress.submission(remaining_ms))
@@ -145,12 +159,13 @@ class Upstream:
         except PayloadTooLargeError as error:
             raise bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
         except (ChannelFullError, TooManyRoutesError) as error:
-            raise overloaded(f"The router's tunnel is full: {error}.", 1.0) from None
+            raise _NoRoomError(f"The router's tunnel is full: {error}.") from None
 
     async def _follow(
         self, route: Route, request: GenerationRequest, progress: Progress, take: Take, tries: int
     ) -> Outcome:
         finished = cancelled = False
+        before = len(progress.delivered)
         try:
             while True:
                 delivery = _read(await route.receive())
@@ -178,7 +193,7 @@ class Upstream:
                     )
         except RouteClosedError as error:
             finished = True
-            raise self._end_of(error, bool(progress.delivered)) from None
+            raise self._end_of(error, len(progress.delivered) > before) from None
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
@@ -190,7 +205,7 @@ class Upstream:
         if error.closed.reason is not CloseReason.RESOURCE_EXHAUSTED:
             return _RouterLostError(str(error))
         if not began and error.closed.by_peer:
-            return overloaded("The router has no room for another request.", 1.0)
+            return _NoRoomError("The router has no room for another request.")
         self.counters.slow_clients += 1
         return slow_client()
 

@@ -216,6 +216,28 @@ async def test_a_router_without_room_is_an_overload(folder: Path) -> None:
         await rig.at_rest()
 
 
+async def test_a_stream_that_has_begun_waits_for_a_router_with_room(folder: Path) -> None:
+    refused: list[Exchange] = []
+
+    async def script(exchange: Exchange) -> None:
+        if not exchange.submit.delivered:
+            exchange.tokens(TOKENS[:4], 0)
+            exchange.route.close(CloseReason.DONE)
+        elif len(refused) < 3:
+            refused.append(exchange)
+            exchange.route.close(CloseReason.RESOURCE_EXHAUSTED)
+        else:
+            await answering(TOKENS)(exchange)
+
+    async with running(folder, script, router_losses=1) as rig:
+        answer = await rig.chat()
+        assert answer.status_code == 200, answer.text
+        assert answer.json()["choices"][0]["message"]["content"] == TEXT
+        assert [one.submit.delivered for one in refused] == [4, 4, 4]
+        assert rig.ingress.api.upstream.counters.slow_clients == 0
+        await rig.at_rest()
+
+
 async def test_only_the_next_token_is_taken(folder: Path) -> None:
     async def script(exchange: Exchange) -> None:
         if exchange.submit.delivered == 0:
