@@ -1,13 +1,15 @@
 """The bounded queue of requests that wait for capacity: streams first, then weighted fair by tenant, priority, arrival.
 
-Requests whose stream has already begun (their worker was lost) come before all others and are not bounded here: their
+Requests whose stream has already begun (worker or router lost) come before all others and are not bounded here: their
 number is bounded by what was admitted. Among the rest, start-time fair queueing: a tenant's virtual time advances by
 cost / weight when one of its requests leaves the queue for a worker; the tenant with the least virtual time is next,
 and within it the largest priority, then the earliest arrival. A tenant that was absent starts at the virtual time of
 the last one served, so that idling saves up no credit. Cost is the request's tokens (prompt and budget), so that shares
 are of work and not of requests.
 
-A waiter that is *taken* may come back (`restore`) if its plan found no room: refunded, and in its old place.
+A waiter that is *lent* tries a slot: either it is gone for good (`settle`), or its plan found no room and it comes back
+to its old place (`restore`). Until then its cost counts for who is next, but no virtual time moves: under overload most
+tries fail, and they must leave no trace in anybody's share.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class Waiter:
 class _Tenant:
     virtual: float
     waiters: list[Waiter] = field(default_factory=list)
+    trying: dict[str, float] = field(default_factory=dict)  # costs of those that are lent, by key
 
 
 class FairQueue:
@@ -78,13 +81,29 @@ class FairQueue:
         return None
 
     def restore(self, waiter: Waiter) -> None:
-        """Puts back one that `take` gave out, in its old place, whatever the bounds."""
+        """Puts back one that was lent, in its old place, whatever the bounds."""
         self._insert(waiter)
         if not waiter.streaming:
-            self._tenants[waiter.tenant].virtual -= waiter.cost / self._weight(waiter.tenant)
+            del self._tenants[waiter.tenant].trying[waiter.key]
+
+    def settle(self, waiter: Waiter) -> None:
+        """One that was lent does not come back: it is charged to its tenant."""
+        if waiter.streaming:
+            return
+        tenant = self._tenants[waiter.tenant]
+        self._virtual = max(self._virtual, tenant.virtual)
+        tenant.virtual += tenant.trying.pop(waiter.key) / self._weight(waiter.tenant)
+        self._leave_if_idle(waiter.tenant)
 
     def take(self, skip: set[str]) -> Waiter | None:
-        """The next waiter whose key is not in `skip`, charged to its tenant."""
+        """The next waiter whose key is not in `skip`, for good."""
+        waiter = self.lend(skip)
+        if waiter is not None:
+            self.settle(waiter)
+        return waiter
+
+    def lend(self, skip: set[str]) -> Waiter | None:
+        """The next waiter whose key is not in `skip`; `settle` or `restore` must follow."""
         for waiter in self._streams:
             if waiter.key not in skip:
                 self._remove(waiter)
@@ -92,16 +111,15 @@ class FairQueue:
         best: tuple[float, str] | None = None
         chosen: Waiter | None = None
         for name, tenant in self._tenants.items():
-            rank = (tenant.virtual, name)
+            rank = (tenant.virtual + sum(tenant.trying.values()) / self._weight(name), name)
             if best is not None and rank >= best:
                 continue
             first = next((waiter for waiter in tenant.waiters if waiter.key not in skip), None)
             if first is not None:
                 best, chosen = rank, first
-        if chosen is None or best is None:
+        if chosen is None:
             return None
-        self._virtual = max(self._virtual, best[0])
-        self._tenants[chosen.tenant].virtual += chosen.cost / self._weight(chosen.tenant)
+        self._tenants[chosen.tenant].trying[chosen.key] = chosen.cost
         self._remove(chosen)
         return chosen
 
@@ -134,8 +152,13 @@ class FairQueue:
         tenant = self._tenants[waiter.tenant]
         tenant.waiters.remove(waiter)
         self._bounded -= 1
-        if not tenant.waiters:
-            del self._tenants[waiter.tenant]
-            self._idle = {name: virtual for name, virtual in self._idle.items() if virtual > self._virtual}
-            if tenant.virtual > self._virtual:
-                self._idle[waiter.tenant] = tenant.virtual
+        self._leave_if_idle(waiter.tenant)
+
+    def _leave_if_idle(self, name: str) -> None:
+        tenant = self._tenants[name]
+        if tenant.waiters or tenant.trying:
+            return
+        del self._tenants[name]
+        self._idle = {other: virtual for other, virtual in self._idle.items() if virtual > self._virtual}
+        if tenant.virtual > self._virtual:
+            self._idle[name] = tenant.virtual

@@ -212,6 +212,7 @@ class RouterMachine(RouterActions):
             deadline_at_ms=self._now + budget_ms,
             prompt=prompt,
             base=base,
+            admitted=base > 0,
             fingerprint=event.submission.fingerprint,
         )
         self._requests[request.request_id] = state
@@ -248,7 +249,7 @@ class RouterMachine(RouterActions):
         state.obstacle = plan.obstacle
         code = plan.obstacle.kind.code
         # A stream that has begun was feasible: it waits for its variant to come back, until its deadline.
-        if code is not None and not state.generated:
+        if code is not None and not state.delivered:
             if self._step(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._fail(state, code, plan.obstacle.detail)
         elif self._step(state, Trigger.PLAN_BLOCKED, event):

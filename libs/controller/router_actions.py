@@ -193,8 +193,7 @@ class RouterActions:
         self._holds.add(request_id, hold)
         state.phase = Phase.HELD
         self._out.append(SetTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id), hold.wait_ms))
-        if state.waiter is not None:  # it was trying a slot: the next one may
-            state.waiter = None
+        if self._leave_queue(state):  # the next one may try its slot
             self._pass_slot(state.passes)
         return True
 
@@ -227,7 +226,7 @@ class RouterActions:
         attempt = must_have(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
         state.phase = Phase.ACCEPTED
-        state.waiter = None  # its slot is used
+        self._leave_queue(state)  # its slot is used
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
         self._out += [CancelTimer(timer), Accepted(attempt.assignment)]
 
@@ -304,9 +303,16 @@ class RouterActions:
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, f"{bound} {whose} wait for capacity already; try again later")
         return False
 
+    def _leave_queue(self, state: RequestState) -> bool:
+        """It does not go back to its place in the queue; whether it was trying a slot."""
+        waiter, state.waiter = state.waiter, None
+        if waiter is not None:
+            self._queue.settle(waiter)
+        return waiter is not None
+
     def _pass_slot(self, passes: int) -> None:
         """Lets the next waiter try to use a free slot."""
-        waiter = self._queue.take(self._visited) if passes > 0 else None
+        waiter = self._queue.lend(self._visited) if passes > 0 else None
         if waiter is None:
             return
         self._visited.add(waiter.key)
@@ -372,7 +378,7 @@ class RouterActions:
             CancelTimer(TimerId(TimerKind.DEADLINE, request_id, state.origin)),
             Deliver(state.origin, delivery),
         ]
-        if state.waiter is not None:  # it was trying a slot: the next one may
+        if self._leave_queue(state):  # the next one may try its slot
             self._pass_slot(state.passes)
         elif state.admitted and len(self._queue):  # it may have left room behind
             self._visited.clear()
@@ -389,7 +395,7 @@ def _waiter(state: RequestState) -> Waiter:
     """Its place in a queue."""
     request = state.request
     cost = float(len(request.tokens) + request.max_new_tokens)
-    return Waiter(-request.priority, state.arrival, request.request_id, request.tenant, cost, bool(state.generated))
+    return Waiter(-request.priority, state.arrival, request.request_id, request.tenant, cost, state.delivered > 0)
 
 
 def must_have(state: RequestState) -> Attempt:

@@ -71,9 +71,9 @@ class RequestState:
     starved: bool = False  # every attempt of this plan was declined for want of capacity
     # the queue
     obstacle: Obstacle | None = None
-    waiter: Waiter | None = None  # as it was taken, while a wake is being tried
+    waiter: Waiter | None = None  # as it was lent, while a wake is being tried
     passes: int = 0  # further waiters its slot may visit
-    admitted: bool = False  # has been offered before: not queued behind newcomers
+    admitted: bool = False  # has been offered before, here or by a router that was lost: not queued behind newcomers
     # held for a prefix
     herd: Herd | None = None  # since it was held first; the patience as of then
     held_at_ms: float = 0.0  # when that was

@@ -16,6 +16,7 @@ from libs.controller.protocol import (
     Delivery,
     ErrorDelivery,
     Heartbeat,
+    StatusCode,
     TokensDelivery,
 )
 from libs.controller.router_effects import Deliver, RouterEffect, SendCancel
@@ -30,6 +31,9 @@ from libs.simulation.violations import ViolationError
 if TYPE_CHECKING:
     from libs.simulation.router_node import RouterNode
     from libs.simulation.storage import Catalog, Store
+
+_REFUSALS = (StatusCode.RESOURCE_EXHAUSTED, StatusCode.INVALID_ARGUMENT, StatusCode.NOT_FOUND)
+"""What only a request that has not begun may be told, whichever router it began with."""
 
 
 class Invariant:
@@ -92,6 +96,8 @@ class DeclaredTokens(Invariant):
         elif isinstance(delivery, CompletedDelivery):
             self._whole(asks[delivery.request_id], base + sent)
         elif isinstance(delivery, ErrorDelivery):
+            if base + sent and delivery.code in _REFUSALS:
+                raise self.broken(f"{delivery.request_id} is refused after {base + sent} tokens: {delivery.code.name}")
             return
         usage = delivery.usage
         if usage.generated_tokens != base + sent or usage.prompt_tokens != prompt:

@@ -67,6 +67,20 @@ def test_idling_saves_up_no_credit() -> None:
     assert abs(served["idle"] - served["busy"]) <= 2
 
 
+@given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
+def test_tries_that_find_no_room_change_nobodys_turn(steps: list[tuple[str, int, int, bool]]) -> None:
+    calm, tried = (FairQueue(99, 99, {"x": 3.0}) for _ in range(2))
+    for number, (tenant, cost, tries, served) in enumerate(steps):
+        for queue in (calm, tried):
+            queue.add(waiter(str(number), tenant, number, cost=cost))
+        for one in [tried.lend(set()) for _ in range(tries)]:
+            if one is not None:
+                tried.restore(one)
+        if served:
+            assert tried.take(set()) == calm.take(set())
+    assert drain(tried) == drain(calm)
+
+
 def test_bounds_streams_apart() -> None:
     queue = FairQueue(3, 2)
     assert queue.add(waiter("a", "x")) is None
@@ -99,7 +113,7 @@ def test_against_a_plain_list(steps: list[tuple[str, str, int]]) -> None:
                 held[one.key] = one
         elif action == "take":
             skip = {min(held)} if held and priority == 0 else set()
-            taken = queue.take(skip)
+            taken = queue.lend(skip)
             assert (taken is None) == (not set(held) - skip)
             if taken is not None:
                 assert taken.key not in skip

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from cli.sim.files import scenarios
+from libs.controller import router_actions
 from libs.controller.discovery import Registry, Rejection
 from libs.controller.protocol import AssignmentId
 from libs.controller.router_actions import RouterActions
@@ -20,6 +22,7 @@ from libs.simulation.generate import generate
 from libs.simulation.pages import PagePool, State
 from libs.simulation.schedule import Ask, Schedule, Settings, WorkerSpec
 from libs.simulation.storage import Catalog
+from libs.simulation.strict import parse
 from libs.simulation.world import World
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -142,6 +145,13 @@ def test_a_planted_bug_breaks_its_invariant(invariant: str, plant: Plant, monkey
     pytest.fail(f"broke {broken or 'nothing'}")
 
 
+def test_a_stream_that_is_refused_as_a_newcomer_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    honest = router_actions._waiter
+    monkeypatch.setattr(router_actions, "_waiter", lambda state: replace(honest(state), streaming=False))
+    failure = World(parse(scenarios()["router-loss-full-queue"])).run()
+    assert failure is not None and failure.invariant.startswith("2") and "is refused after" in failure.detail
+
+
 def deadly() -> Schedule:
     workers = tuple(WorkerSpec(f"w{index}") for index in range(6))
     return Schedule("deadly", Settings(workers, attempts=20), (Ask("killer", 500.0, own=20, deadly=True),))
@@ -159,6 +169,13 @@ def test_at_rest_nothing_is_held_and_everything_has_ended() -> None:
     assert world.run() is None
     assert all(call.outcome for call in world.ingress.calls.values())
     assert all(not node.pool.leases for node in world.workers.values())
+
+
+def test_at_rest_no_queue_counts_anybody_as_trying_a_slot() -> None:
+    for schedule in (parse(scenarios()["router-loss-full-queue"]), *map(generate, range(15))):
+        world = World(schedule)
+        assert world.run() is None
+        assert not any(node.machine._queue._tenants for node in world.routers.values() if node.alive)
 
 
 def test_a_fact_that_a_fault_made_false_is_excused() -> None:
