@@ -18,7 +18,6 @@ from libs.controller.candidates import Variant
 from libs.controller.catalog_facts import Model
 from libs.controller.coverage import covered, from_residency
 from libs.controller.fleet import Fleet
-from libs.controller.knobs import POLICY_KNOBS
 from libs.controller.protocol import GenerationRequest
 from libs.controller.router_effects import PlanRequested
 from libs.controller.router_events import Obstacle, ObstacleKind, Plan, Planned, RouterEvent
@@ -120,7 +119,7 @@ class Planner:
             else:
                 entries = [self._lookups.remembered(entry, request) for entry in entries]
             ranking = time.perf_counter()
-            plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid, POLICY_KNOBS, effect.herd)
+            plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid, herd=effect.herd)
         ended = time.perf_counter()
         self._metrics.planned(ended - began, computed + ended - ranking)
         plan = replace(plan, revision=revision)
@@ -135,8 +134,8 @@ class Planner:
         if not any(covered(request, entry, self._fleet, now_ms(), effect.avoid) for entry in entries):
             return None
         entries = [self._lookups.remembered(entry, request) for entry in entries]
-        plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid, POLICY_KNOBS)
-        partial = from_residency(request, plan, effect.avoid, POLICY_KNOBS)
+        plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid)
+        partial = from_residency(request, plan, effect.avoid, self._fleet.knobs)
         if partial is not None:
             self._metrics.lookup("covered")
         return partial

@@ -121,7 +121,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
 
     machine = RouterMachine(settings.router_knobs())
     shell = Shell(machine, lambda error: service.stop("the router machine's contract is broken", error))
-    fleet, codec, spans = Fleet(), TunnelCodec(), RequestSpans()
+    fleet, codec, spans = Fleet(settings.policy_knobs()), TunnelCodec(), RequestSpans()
     requests = Requests(shell.feed, spans, metrics)
     observatory = Observatory(
         settings.discovery_knobs(),

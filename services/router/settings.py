@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from typing import ClassVar
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
-from libs.controller.knobs import DiscoveryKnobs, FactKnobs, RouterKnobs
+from libs.controller.knobs import POLICY_KNOBS, DiscoveryKnobs, FactKnobs, PolicyKnobs, RouterKnobs
 from libs.service.settings import Address
 from services.router.pool_settings import PoolSettings
+
+
+def _weights(pairs: tuple[str, ...]) -> dict[str, float]:
+    found: dict[str, float] = {}
+    for pair in pairs:
+        tenant, _, text = pair.rpartition("=")
+        try:
+            weight = float(text)
+        except ValueError:
+            weight = math.nan
+        if not tenant or tenant in found or not 0 < weight < math.inf:
+            raise ValueError(f"{pair!r}: expected TENANT=WEIGHT, each tenant once, with a weight above 0")
+        found[tenant] = weight
+    return found
 
 
 class RouterSettings(PoolSettings):
@@ -60,6 +75,21 @@ class RouterSettings(PoolSettings):
     )
     queue: int = Field(1_024, ge=0, description="Requests that may wait for capacity")
     queue_per_tenant: int = Field(128, ge=0, description="Of them, of one tenant")
+    tenant_weights: tuple[str, ...] = Field(
+        (), description="Shares of the work while requests wait, as TENANT=WEIGHT; a tenant that is not named has 1"
+    )
+    worker_step_tokens: int = Field(
+        POLICY_KNOBS.prefill_budget_tokens,
+        ge=2,
+        le=65_536,
+        description="The workers' step_tokens: by it is predicted how far lanes that decode stretch a prefill",
+    )
+    prefix_copies: int = Field(
+        POLICY_KNOBS.prefix_copies, ge=1, description="Workers that may compute one long prefix at a time"
+    )
+    hold_least_ms: float = Field(
+        POLICY_KNOBS.hold_least_ms, gt=0, description="Computing time, in ms, from which on a prefix is waited for"
+    )
     max_requests: int = Field(0, ge=0, description="Requests taken at once from all ingresses; 0: no ceiling")
     facts: int = Field(200_000, ge=0, description="Chunk facts remembered; the least recently used goes first")
     decisions_queue: int = Field(
@@ -69,6 +99,12 @@ class RouterSettings(PoolSettings):
         5.0, ge=0, le=3_600, description="Longest wait, in seconds, of a decision before its batch is appended"
     )
     decisions_kept: int = Field(4_096, ge=0, description="Decisions kept in memory; the oldest goes first")
+
+    @field_validator("tenant_weights")
+    @classmethod
+    def _check_weights(cls, pairs: tuple[str, ...]) -> tuple[str, ...]:
+        _weights(pairs)
+        return pairs
 
     @property
     def pool_grace_s(self) -> float:
@@ -87,6 +123,15 @@ class RouterSettings(PoolSettings):
             prompt_rest_ms=self.prompt_rest_s * 1_000,
             queue=self.queue,
             queue_per_tenant=self.queue_per_tenant,
+            tenant_weights=tuple(_weights(self.tenant_weights).items()),
+        )
+
+    def policy_knobs(self) -> PolicyKnobs:
+        """The policy's numbers. None that a ranking hangs on: a recorded decision is replayed without settings."""
+        return PolicyKnobs(
+            prefill_budget_tokens=self.worker_step_tokens,
+            prefix_copies=self.prefix_copies,
+            hold_least_ms=self.hold_least_ms,
         )
 
     def discovery_knobs(self) -> DiscoveryKnobs:
