@@ -13,7 +13,7 @@ import typer
 from cli.connection import Json, Target, connect, fail, run
 from cli.decisions import tables
 from cli.decisions.records import moment_of, plain, reason_of
-from cli.decisions.replay import NotReplayableError, Replayed, replay
+from cli.decisions.replay import Different, NotReplayableError, replay
 from cli.output import bar, print_json
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
@@ -149,14 +149,23 @@ def replay_decisions(
         raise typer.BadParameter("give a request, or --all")
     if not every and filters != _Filter("", "", "", "", "", ""):
         raise typer.BadParameter("the filters go with --all")
-    rows: list[tuple[pb.DecisionRecord, Replayed]] = []
+    total = 0
+    different: list[Different] = []
     skipped: Counter[str] = Counter()
 
     def take(record: pb.DecisionRecord) -> None:
+        nonlocal total
         try:
-            rows.append((record, replay(record)))
+            outcome = replay(record)
         except NotReplayableError as error:
             skipped[str(error)] += 1
+            return
+        total += 1
+        if not outcome.same:
+            chosen = record.attempts[0].choice
+            different.append(
+                Different(record.decided_ms, record.request_id, record.plan_id, record.router, chosen, outcome)
+            )
 
     async def command(stub: Any) -> None:
         asked = filters.asked()
@@ -164,8 +173,7 @@ def replay_decisions(
             task = progress.add_task("replaying", total=None, note="")
             async for record in _all(stub, asked):
                 take(record)
-                different = sum(not outcome.same for _, outcome in rows)
-                progress.update(task, advance=1, note=f"{different} different")
+                progress.update(task, advance=1, note=f"{len(different)} different")
 
     if every:
         run(context.obj, command)
@@ -173,10 +181,10 @@ def replay_decisions(
         for record in _of(context.obj, request, plan):
             take(record)
     if as_json:
-        print_json(_outcome(rows, skipped))
+        print_json(_outcome(total, different, skipped))
     else:
-        tables.replayed(rows, skipped)
-    if any(not outcome.same for _, outcome in rows) or (request and skipped):
+        tables.replayed(total, different, skipped)
+    if different or (request and skipped):
         raise typer.Exit(1)
 
 
@@ -192,21 +200,20 @@ def _of(target: Target, request: str, plan: int) -> list[pb.DecisionRecord]:
     return records
 
 
-def _outcome(rows: list[tuple[pb.DecisionRecord, Replayed]], skipped: Counter[str]) -> dict[str, Any]:
+def _outcome(total: int, different: list[Different], skipped: Counter[str]) -> dict[str, Any]:
     return {
-        "replayed": len(rows),
+        "replayed": total,
         "skipped": dict(skipped),
         "different": [
             {
-                "request_id": record.request_id,
-                "plan_id": record.plan_id,
-                "router": record.router,
-                "chosen": record.attempts[0].choice,
-                "would_choose": outcome.order[0],
-                "order": list(outcome.order),
-                "differences": [{"kind": one.kind.value, "detail": one.detail} for one in outcome.differences],
+                "request_id": row.request_id,
+                "plan_id": row.plan_id,
+                "router": row.router,
+                "chosen": row.chosen,
+                "would_choose": row.outcome.order[0],
+                "order": list(row.outcome.order),
+                "differences": [{"kind": one.kind.value, "detail": one.detail} for one in row.outcome.differences],
             }
-            for record, outcome in rows
-            if not outcome.same
+            for row in different
         ],
     }

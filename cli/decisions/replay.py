@@ -55,6 +55,18 @@ class Replayed:
         return not self.differences
 
 
+@dataclass(frozen=True, slots=True)
+class Different:
+    """What is reported of a decision that came out otherwise: the record itself would keep its whole page alive."""
+
+    decided_ms: int
+    request_id: str
+    plan_id: int
+    router: str
+    chosen: int
+    outcome: Replayed
+
+
 def replay(record: pb.DecisionRecord) -> Replayed:
     """Raises NotReplayableError."""
     options = _snapshot(record)

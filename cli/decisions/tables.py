@@ -8,7 +8,7 @@ from rich.console import Console
 from rich.table import Table
 
 from cli.decisions.records import decline_word, outcome_word, tier_word, time_text
-from cli.decisions.replay import Replayed
+from cli.decisions.replay import Different
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
 
@@ -108,17 +108,15 @@ def _ranked(record: pb.DecisionRecord) -> Table:
     return table
 
 
-def replayed(rows: Sequence[tuple[pb.DecisionRecord, Replayed]], skipped: Mapping[str, int]) -> None:
+def replayed(total: int, different: Sequence[Different], skipped: Mapping[str, int]) -> None:
     """Each difference, then the count."""
-    different = [(record, outcome) for record, outcome in rows if not outcome.same]
     if different:
         table = Table("decided", "request", "plan", "differs", "how", box=None, header_style="bold")
-        for record, outcome in different:
-            for one in outcome.differences:
-                when = time_text(record.decided_ms)
-                table.add_row(when, record.request_id, str(record.plan_id), one.kind.value, one.detail)
+        for row in different:
+            for one in row.outcome.differences:
+                table.add_row(time_text(row.decided_ms), row.request_id, str(row.plan_id), one.kind.value, one.detail)
         Console(soft_wrap=True).print(table)
-    words = f"{len(rows)} replayed, {len(different)} different"
+    words = f"{total} replayed, {len(different)} different"
     for why, count in sorted(skipped.items()):
         words += f"; {count} cannot be: {why}"
     Console(soft_wrap=True, highlight=False).print(words)
