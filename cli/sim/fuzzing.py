@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table
 
-from cli.sim import files, plots
+from cli.sim import files, outputs, plots
 from cli.sim.running import plain
 from libs.simulation.fuzz import Run, Summary, run_seed, summarise
 from libs.simulation.generate import generate
@@ -35,11 +35,16 @@ def fuzz(
     jobs: Annotated[int | None, typer.Option(min=1, metavar="J", help="Processes.", show_default="one a core")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON document on standard output, no tables.")] = False,
     save: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="Shrink the first failures and save them there.")
+        Path | None,
+        typer.Option(metavar="FOLDER", callback=outputs.folder, help="Shrink the first failures and save them there."),
     ] = None,
     plot: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.png", help="Draw times to first token and the schedules' events and faults."),
+        typer.Option(
+            metavar="FILE.png",
+            callback=outputs.picture,
+            help="Draw times to first token and the schedules' events and faults.",
+        ),
     ] = None,
 ) -> None:
     """Play random schedules and check every invariant after every step; exit status 1 if one breaks."""

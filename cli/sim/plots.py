@@ -8,9 +8,10 @@ from typing import Any
 
 from libs.simulation.fuzz import Run
 from libs.simulation.runtime import Span
+from libs.simulation.traces.costs import Error
 from libs.simulation.traces.recorded import read, scaled
 from libs.simulation.traces.replay import Setting, loaded, run
-from libs.simulation.traces.suite import Wanted
+from libs.simulation.traces.suite import CALIBRATION, Wanted
 from libs.simulation.world import World
 
 _BINS = 60
@@ -25,22 +26,28 @@ def draw(wanted: Wanted, path: Path) -> None:
     rows = scaled(rows, loaded(rows, rho, tiers, wanted.workers))
     count = len(wanted.policies)
     figure, axes = _figure([1.5] + [1.0] * count)
-    begin, end = rows[0].at_ms, rows[-1].at_ms
+    skip = int(CALIBRATION * len(rows)) if error is Error.PERSISTENT else 0
+    begin, end = rows[skip].at_ms, rows[-1].at_ms
     width = max(1.0, (end - begin) / _BINS)
+    left_s = (begin - rows[0].at_ms) / 1_000
+    extent = (left_s, left_s + (_BINS + 1) * width / 1_000, wanted.workers, 0)
     for name, axis in zip(wanted.policies, axes[1:], strict=True):
+        # Cut by time, not by request: a worker still busy with calibration requests must not look idle.
         found = run(rows, Setting(name, tiers, error, 0, wanted.workers))
-        _shares(axes[0], found.ttft_ms, name)
+        _shares(axes[0], found.ttft_ms[skip:], name)
         work = [[0.0] * (_BINS + 1) for _ in range(wanted.workers)]
         for when, worker, begun in found.timeline:
-            work[worker][min(_BINS, int((when - begin) / width))] += begun / width
-        axis.imshow(work, aspect="auto", interpolation="nearest", vmin=0.0, vmax=2.0, cmap="viridis")
+            if when >= begin:
+                work[worker][min(_BINS, int((when - begin) / width))] += begun / width
+        axis.imshow(work, aspect="auto", interpolation="nearest", vmin=0.0, vmax=2.0, cmap="viridis", extent=extent)
         axis.set_ylabel(name, fontsize=8)
-        axis.set_xticks([])
         axis.set_yticks([])
+    figure.colorbar(axes[-1].images[0], ax=axes[1:], extend="max", aspect=10 * count, label="work begun, ms per ms")
     axes[0].set_xscale("log")
     axes[0].legend(fontsize=8)
-    axes[0].set_title(f"{wanted.trace.name}: {tiers.value}, load {rho}, {error.value} error", fontsize=9)
-    axes[-1].set_xlabel("time; each row a worker, brighter = more work begun")
+    note = f", after {skip} requests of calibration" if skip else ""
+    axes[0].set_title(f"{wanted.trace.name}: {tiers.value}, load {rho}, {error.value} error{note}", fontsize=9)
+    axes[-1].set_xlabel("s since the first arrival; each row a worker; the last column holds all that began later")
     _save(figure, path)
 
 
@@ -49,6 +56,7 @@ def draw_run(world: World, path: Path) -> None:
     figure, axes = _figure([1.5] + [0.5 + 0.25 * node.spec.lanes for node in world.workers.values()])
     _shares(axes[0], world.ingress.waits(), "")
     axes[0].set_title(f"{world.schedule.name}: orange prefill, blue decode, red a fault", fontsize=9)
+    window = _eventful(world)
     for (name, node), axis in zip(world.workers.items(), axes[1:], strict=True):
         for lane, spans in enumerate(lanes(node.spans)):
             prefill = [(one.began_ms, one.decodes_ms - one.began_ms) for one in spans]
@@ -56,11 +64,24 @@ def draw_run(world: World, path: Path) -> None:
             axis.broken_barh(prefill, (lane, 0.8), facecolors=_PREFILL)
             axis.broken_barh(decode, (lane, 0.8), facecolors=_DECODE)
         for fault in world.schedule.faults:
-            if fault.who == name:
+            # A fault that names no worker (a router's, the catalog's, a client's) may show on any of them.
+            named = {fault.who, fault.whom} & world.workers.keys()
+            if name in named or not named:
                 axis.axvline(fault.at_ms, color=_FAULT, linewidth=0.8, linestyle="--")
+                axis.text(
+                    fault.at_ms,
+                    0.97,
+                    f"{fault.do.value} {fault.who}",
+                    transform=axis.get_xaxis_transform(),
+                    rotation=90,
+                    ha="right",
+                    va="top",
+                    fontsize=7,
+                    clip_on=True,
+                )
         axis.set_ylabel(name, fontsize=8)
         axis.set_yticks([])
-        axis.set_xlim(0.0, world.agenda.now)
+        axis.set_xlim(*window)
     axes[-1].set_xlabel("ms; each row a lane")
     _save(figure, path)
 
@@ -91,6 +112,15 @@ def lanes(spans: Iterable[Span]) -> list[list[Span]]:
         else:
             free.append(span)
     return rows
+
+
+def _eventful(world: World) -> tuple[float, float]:
+    """From when to when something happens, ms: a run goes on long after that, to come to rest."""
+    times = [ask.at_ms for ask in world.schedule.asks] + [fault.at_ms for fault in world.schedule.faults]
+    times += [span.ended_ms for node in world.workers.values() for span in node.spans]
+    first, last = min(times, default=0.0), min(max(times, default=0.0), world.agenda.now)
+    margin = max(1.0, 0.03 * (last - first))
+    return min(first, last) - margin, last + margin
 
 
 def _figure(heights: Sequence[float]) -> tuple[Any, Any]:

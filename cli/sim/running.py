@@ -11,8 +11,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from cli.sim import files, plots
-from libs.simulation.figures import Figure, figures, unmet
+from cli.sim import files, outputs, plots
+from libs.simulation.figures import Figure, figures, unmet, value_of
 from libs.simulation.schedule import Schedule, ScheduleError
 from libs.simulation.world import Failure, World
 
@@ -23,11 +23,16 @@ def run(
     schedule: Annotated[str, typer.Argument(metavar="FILE|SCENARIO", help="A schedule file, or a scenario's name.")],
     as_json: Annotated[bool, typer.Option("--json", help="One JSON document on standard output, no tables.")] = False,
     trace: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write every event and effect there, one a line.")
+        Path | None,
+        typer.Option(metavar="FILE", callback=outputs.file, help="Write every event and effect there, one a line."),
     ] = None,
     plot: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.png", help="Draw times to first token and what each worker's lanes did when."),
+        typer.Option(
+            metavar="FILE.png",
+            callback=outputs.picture,
+            help="Draw times to first token and what each worker's lanes did when.",
+        ),
     ] = None,
 ) -> None:
     """Play one schedule; exit status 1 if an invariant breaks or a claim of the scenario does not hold."""
@@ -94,7 +99,8 @@ def _tables(schedule: Schedule, failure: Failure | None, wrong: list[str], found
         bounds = [claim.equals] if claim.equals else []
         bounds += [f">= {claim.least:g}"] if claim.least is not None else []
         bounds += [f"<= {claim.most:g}"] if claim.most is not None else []
-        console.print(f"  {claim.figure} = {found.get(claim.figure, 0.0)} ({' and '.join(bounds)})", markup=False)
+        value = value_of(claim.figure, found)
+        console.print(f"  {claim.figure} = {'-' if value is None else value} ({' and '.join(bounds)})", markup=False)
     for line in wrong:
         console.print(f"NOT SO: {line}", style="red", markup=False)
     if failure is None:

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from cli.sim import plots
+from cli.sim import outputs, plots
 from libs.simulation.traces import suite
 from libs.simulation.traces.costs import Error, TierSet
 from libs.simulation.traces.order import ORDERS, order_only
@@ -37,7 +37,7 @@ class _PolicyName(StrEnum):
 
 def trace(
     file: Annotated[
-        Path,
+        str,
         typer.Argument(metavar="FILE", help="JSON lines: timestamp, input_length, output_length, hash_ids."),
     ],
     workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Simulated workers.")] = 8,
@@ -69,7 +69,11 @@ def trace(
     as_json: Annotated[bool, typer.Option("--json", help="One JSON document on standard output, no table.")] = False,
     plot: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.png", help="Draw TTFT distributions and work per worker over time of one cell."),
+        typer.Option(
+            metavar="FILE.png",
+            callback=outputs.picture,
+            help="Draw TTFT distributions and work per worker over time of one cell.",
+        ),
     ] = None,
 ) -> None:
     """Replay a recorded trace under each policy: time to first token, hits by tier, balance."""
@@ -90,7 +94,7 @@ def trace(
         if plot is not None:
             plots.draw(wanted, plot)
     except (TraceError, OSError) as failure:
-        console.print(f"[red]{failure}[/red]", highlight=False)
+        console.print(str(failure), style="red", markup=False, highlight=False)
         raise typer.Exit(2) from failure
     if as_json:
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
@@ -98,9 +102,10 @@ def trace(
         _show(document)
 
 
-def _found(file: Path) -> Path:
+def _found(file: str) -> Path:
     """A shipped trace may be named by its file name alone."""
-    return SHIPPED / file.name if not file.exists() and (SHIPPED / file.name).exists() else file
+    path = Path(file)
+    return SHIPPED / file if file == path.name and not path.exists() and (SHIPPED / file).exists() else path
 
 
 def _document(wanted: suite.Wanted, silent: bool) -> dict[str, JsonValue]:
@@ -167,6 +172,8 @@ def _show(document: dict[str, JsonValue]) -> None:
                 str(cell["tiers"]), str(cell["rho"]), str(cell["error"]), name, *times, f"{hit:.1%}",
                 f"{float(str(one['max_over_mean_busy'])):.2f}",
             )  # fmt: skip
+    # A line that the terminal wraps can still be read; a label or a number that was cut cannot.
+    out.width = max(out.width, out.measure(table, options=out.options.update_width(sys.maxsize)).maximum)
     out.print(table)
     second = Table("order only", "block hit rate", "max/mean work", box=None, header_style="bold")
     for name, one in orders.items():

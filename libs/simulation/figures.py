@@ -12,12 +12,22 @@ from __future__ import annotations
 
 from collections import Counter
 
-from libs.controller.protocol import CancelledDelivery, CompletedDelivery, ErrorDelivery
+from libs.controller.protocol import CancelledDelivery, CompletedDelivery, ErrorDelivery, Tier
+from libs.simulation import coverage
 from libs.simulation.ingress import Call
-from libs.simulation.schedule import Expectation, Schedule
+from libs.simulation.schedule import Do, Expectation, Schedule
 from libs.simulation.world import Failure, World
 
 Figure = str | float
+
+_COUNTERS = frozenset(
+    (
+        *coverage.wanted(),
+        *(f"fault/{kind.value}" for kind in Do),
+        *(f"restored.{tier.name}" for tier in Tier),
+        "wire/out-of-place",
+    )
+)
 
 
 def figures(world: World, failure: Failure | None) -> dict[str, Figure]:
@@ -45,7 +55,7 @@ def figures(world: World, failure: Failure | None) -> dict[str, Figure]:
             found[f"ask.{name}.tier"] = terminal.served.tier.name
             served.update(terminal.served.workers)
     busy: dict[str, float] = {}
-    computed: Counter[str] = Counter()
+    computed = Counter({ask.prefix: 0 for ask in world.schedule.asks if ask.prefix})
     for name, worker in world.workers.items():
         busy[name] = sum((span.ended_ms - span.began_ms for span in worker.spans), 0.0)
         found[f"worker.{name}.busy_ms"] = round(busy[name], 3)
@@ -80,11 +90,19 @@ def alone_ms(schedule: Schedule, call: Call) -> float:
     return compute + 4 * settings.latency_ms + 2 * settings.catalog_ms
 
 
+def value_of(figure: str, found: dict[str, Figure]) -> Figure | None:
+    """A counter that never counted is 0; anything else that is absent has no value."""
+    return found.get(figure, 0.0 if figure in _COUNTERS else None)
+
+
 def unmet(expect: tuple[Expectation, ...], found: dict[str, Figure]) -> list[str]:
-    """The claims that do not hold, in words. A counter that is absent is 0."""
+    """The claims that do not hold, in words. None holds of a figure without a value."""
     wrong: list[str] = []
     for claim in expect:
-        value = found.get(claim.figure, 0.0)
+        value = value_of(claim.figure, found)
+        if value is None:
+            wrong.append(f"{claim.figure} is no figure of this run: it is misspelt, or what it measures never happened")
+            continue
         if claim.equals and value != claim.equals:
             wrong.append(f"{claim.figure} is {value!r}, not {claim.equals!r}")
         if claim.least is not None and not (isinstance(value, float) and value >= claim.least):

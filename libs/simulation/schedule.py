@@ -8,7 +8,7 @@ is `ingress`, the catalog `catalog`, the object store `object`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from enum import Enum
 
 
@@ -165,7 +165,7 @@ class ScheduleError(ValueError):
 
 
 def check(schedule: Schedule) -> Schedule:
-    """The schedule, if its names are consistent. Raises ScheduleError."""
+    """The schedule, if its names are consistent and its numbers in range. Raises ScheduleError."""
     settings = schedule.settings
     workers = [spec.name for spec in settings.workers]
     routers = [f"r{index}" for index in range(settings.routers)]
@@ -176,9 +176,11 @@ def check(schedule: Schedule) -> Schedule:
     twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
         raise ScheduleError("names", f"{', '.join(twice)}: given twice, or to two kinds of thing")
+    _check_ranges(settings, "settings")
     for spec in settings.workers:
         if min(spec.lanes, spec.pages, spec.page_tokens, spec.control_tasks) < 1 or 256 % spec.page_tokens:
             raise ScheduleError(f"worker {spec.name}", "lanes, pages and tasks are at least 1; pages divide 256 tokens")
+        _check_ranges(spec, f"worker {spec.name}")
     for ask in schedule.asks:
         if ask.shared < 0 or ask.own < 0 or ask.shared + ask.own < 1 or ask.budget < 1:
             raise ScheduleError(f"ask {ask.name}", "a prompt has at least one token, and so has a budget")
@@ -197,6 +199,16 @@ def check(schedule: Schedule) -> Schedule:
             raise ScheduleError(where, "times are not negative, and jitter has a pattern of delays")
     return schedule
 
+
+def _check_ranges(values: Settings | WorkerSpec, where: str) -> None:
+    for field in fields(values):
+        value, least = getattr(values, field.name), 1 if field.name in _AT_LEAST_ONE else 0
+        if isinstance(value, int | float) and value < least:
+            raise ScheduleError(where, f"{field.name} is {value}: at least {least}")
+
+
+# With less, logical time all but stands still or nothing can be served.
+_AT_LEAST_ONE = ("heartbeat_ms", "expiry_ms", "offer_timeout_ms", "tunnels", "offers_unanswered", "attempts", "context")
 
 _NAMES: dict[Do, dict[str, str]] = {
     Do.PARTITION: {"who": "node", "whom": "node"},

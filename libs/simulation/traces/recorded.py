@@ -8,6 +8,7 @@ evenly up to the next one, three seconds at most.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,12 +39,15 @@ class Recorded:
 def read(path: Path, limit: int | None = None) -> list[Recorded]:
     """The trace, ascending in time. Raises TraceError, OSError."""
     found: list[Recorded] = []
-    with path.open() as lines:
-        for number, line in enumerate(lines, 1):
-            if limit is not None and len(found) == limit:
-                break
-            if line.strip():
-                found.append(_parse(line, f"{path.name}:{number}"))
+    try:
+        with path.open(encoding="utf-8") as lines:
+            for number, line in enumerate(lines, 1):
+                if limit is not None and len(found) == limit:
+                    break
+                if line.strip():
+                    found.append(_parse(line, f"{path.name}:{number}"))
+    except UnicodeDecodeError as error:
+        raise TraceError(f"{path.name} is no UTF-8 text: a trace is JSON lines; unpack a compressed one") from error
     if not found:
         raise TraceError(f"{path.name} holds no request")
     found.sort(key=lambda one: one.at_ms)
@@ -55,9 +59,11 @@ def _parse(line: str, where: str) -> Recorded:
         row = json.loads(line)
         blocks = tuple(int(name) for name in row["hash_ids"])
         found = Recorded(float(row["timestamp"]), int(row["input_length"]), int(row["output_length"]), blocks)
-    except (ValueError, TypeError, KeyError) as error:
+    except (ValueError, TypeError, KeyError, OverflowError) as error:
         expected = "timestamp, input_length, output_length and hash_ids"
         raise TraceError(f"{where}: {error}; a line is a JSON object with {expected}") from error
+    if not math.isfinite(found.at_ms):
+        raise TraceError(f"{where}: the timestamp is {found.at_ms}: expected a finite number of ms")
     needed = -(-found.input_tokens // BLOCK_TOKENS)
     if found.input_tokens < 1 or found.output_tokens < 0 or len(blocks) != needed:
         raise TraceError(
