@@ -3,6 +3,9 @@
 Chunks never change, so only the unknown suffix is asked for; where something remembered is old enough for its replicas
 to have changed, the whole chain is asked for again. A plan waits for the answer no longer than its budget; the answer
 then still comes and is remembered for the next one.
+
+Requests that begin alike come together. Whose first unknown chunk is being asked for already waits for that answer: a
+chunk that the catalog does not have has nothing behind it, and only if it has it the rest is asked for.
 """
 
 from __future__ import annotations
@@ -35,6 +38,9 @@ class _Answer:
     revision: int = 0
 
 
+_Asking = tuple[asyncio.Task[None], _Answer]
+
+
 @dataclass(frozen=True, slots=True)
 class Facts:
     """A variant with what is known of its chain. `revision` 0 = from memory."""
@@ -52,6 +58,7 @@ class Lookups:
         self._metrics = metrics
         self._spawn = spawn
         self._under_way = 0
+        self._asking: dict[str, _Asking] = {}  # by the first unknown chunk, whose hash names variant and tenant too
 
     def remembered(self, entry: Variant, request: GenerationRequest) -> Variant:
         """The variant with what is remembered of its chain."""
@@ -63,6 +70,15 @@ class Lookups:
     ) -> Facts:
         """As `remembered`, after asking the catalog for what is not known (`always`: for everything)."""
         nodes, stale = self._known(entry)
+        shared = None if always else self._asking.get(_first_unknown(entry, nodes))
+        if shared is not None:
+            began_ms, before = now_ms(), len(nodes)
+            self._metrics.lookup("shared")
+            await asyncio.wait({shared[0]}, timeout=budget_s)
+            nodes, stale = self._known(entry)
+            if len(nodes) <= before or self._complete(entry, nodes, request):
+                return Facts(self.remembered(entry, request), shared[1].revision)
+            budget_s = max(0.0, budget_s - (now_ms() - began_ms) / 1_000)
         whole = always or stale
         if not whole and self._complete(entry, nodes, request):
             return Facts(self.remembered(entry, request))
@@ -72,6 +88,10 @@ class Lookups:
         answer = _Answer()
         self._under_way += 1
         asking = self._spawn(self._ask(entry, request, () if whole else nodes, answer), "look-up")
+        first = _first_unknown(entry, nodes)
+        if first and first not in self._asking:
+            self._asking[first] = (asking, answer)
+            asking.add_done_callback(lambda _: self._asking.pop(first))
         done, _ = await asyncio.wait({asking}, timeout=budget_s)
         if not done:
             self._metrics.lookup("late")
@@ -133,3 +153,9 @@ class Lookups:
             nodes.append(from_proto(Node, found.tail))
         self.cache.put(fingerprint, nodes, now_ms())
         answer.revision = int(found.revision)
+
+
+def _first_unknown(entry: Variant, known: tuple[Node, ...]) -> str:
+    """Of the chain's full chunks; "" = all are known."""
+    chunks = entry.chain.chunks
+    return chunks[len(known)].hash if len(known) < len(chunks) else ""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+import pytest
+
 from libs.continuation.chain import plan, root
 from libs.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from tests.router.fake_catalog import FINGERPRINT
@@ -108,6 +110,26 @@ async def test_only_the_unknown_suffix_is_asked_for() -> None:
         first, second = rig.catalog.lookups
         assert (first.after, first.start, len(first.tokens)) == ("", 0, 599)
         assert (second.after, second.start, len(second.tokens)) == (nodes[1].chunk.hash, 512, 899 - 512)
+
+
+@pytest.mark.parametrize(("durable", "starts", "cached"), [(0, [0], 0), (599, [0, 512, 512, 512], 592)])
+async def test_requests_that_begin_alike_share_a_look_up(durable: int, starts: list[int], cached: int) -> None:
+    async with running(None, lookup_budget_ms=10_000) as rig:
+        await with_tiers(rig)
+        prompts = [(*PROMPT[:512], *[own] * 88) for own in range(4)]
+        for prompt in prompts:
+            rig.catalog.publish(prompt[:durable])
+        rig.catalog.lookup_gate.clear()
+        streams = [await rig.ingress.submit(request(600, 2, tokens=prompt)) for prompt in prompts]
+        await eventually(lambda: rig.metric("lookups_total", answer="shared") == 3, "three wait for the first")
+        rig.catalog.lookup_gate.set()
+        jobs = [await rig.worker.next() for _ in streams]
+        assert [one.start for one in rig.catalog.lookups] == starts
+        assert min(job.offer.candidate.cached_tokens for job in jobs) == cached
+        for job in jobs:
+            job.run()
+        for stream in streams:
+            await stream.completed(2)
 
 
 async def test_a_late_answer_is_not_waited_for_and_not_lost() -> None:
