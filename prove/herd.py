@@ -21,8 +21,8 @@ _PENDING = ("segue_worker_checkpoint_pending", "segue_worker_replicas_waiting")
 
 @dataclass(frozen=True)
 class Run:
-    """One herd. `ttft_ms`: ascending; `shared`: tokens of the common beginning, whole chunks; `stranger_ms`: that of a
-    prompt that nobody has seen and that was sent with them; 0 = none was.
+    """One herd. `ttft_ms`: ascending; `shared`: tokens of the common beginning, whole chunks; `stranger_ms`: for how
+    long its worker computed a prompt that nobody has seen and that was sent with them, waits left out; 0 = none was.
     """
 
     shared: int
@@ -62,7 +62,7 @@ class Herd:
         that length.
         """
         prompts = [[*shared, *self.prompt(own)] for _ in range(count)]
-        strangers = [self.alone(len(shared) + own)] if stranger else []
+        strangers = [self._stranger(len(shared) + own)] if stranger else []
         *first, done = await asyncio.gather(*strangers, self._all(prompts))
         faults = [fault for prompt, (seen, _) in zip(prompts, done, strict=True) for fault in seen.faults(prompt)]
         ttft_ms = sorted(ttft for _, ttft in done)
@@ -73,11 +73,18 @@ class Herd:
 
     async def alone(self, length: int) -> float:
         """TTFT in ms of a prompt that nobody has seen, and that shares nothing with whatever runs beside it."""
+        return (await self._unseen(length))[1]
+
+    async def _stranger(self, length: int) -> float:
+        timings = (await self._unseen(length))[0].served["timings"]
+        return float(timings["prefill_ms"] + timings["first_token_ms"])
+
+    async def _unseen(self, length: int) -> tuple[Seen, float]:
         prompt = self.prompt(length)
         seen, ttft_ms = await self._one(prompt)
         if seen.served.get("cached_tokens") != 0 or seen.faults(prompt):
             raise RuntimeError(f"no cold prompt's answer: {seen.faults(prompt)}, {seen.served}")
-        return ttft_ms
+        return seen, ttft_ms
 
     async def rest(self) -> None:
         """Until what was computed is durable: who comes next does not pay for the writing. Raises TimeoutError."""

@@ -3,8 +3,8 @@
 Live, nobody may wait longer for the common beginning than computing it alone takes. What a request waits for besides
 (its own tokens, a lane, ninety-nine others at the ingress and at two processors) is what it waits for when the
 beginning is resident already: so each herd is sent twice, and rank by rank the first may be later than the second by no
-more than computing takes a *stranger*: a prompt of that length that nobody has seen, sent with the second herd, less
-the quickest of that herd. The noise floor is the spread of the time that such a prompt takes on the idle cluster.
+more than computing takes a *stranger*: a prompt of that length that nobody has seen, sent with the second herd, by
+its worker's own clock. The noise floor is the spread of the time that such a prompt takes on the idle cluster.
 Before each herd the cluster comes to rest, so that none pays for what the one before has left to write; before the
 first, prompts side by side have measured both workers.
 
@@ -53,10 +53,12 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     """See the module."""
     checks = Checks()
     told: dict[str, JsonValue] = {"simulated": _simulated(checks)}
-    count, length, rounds = (100, 3_072, 5) if size is Size.FULL else (24, 768, 1)
+    count, length, rounds = (100, 3_072, 9) if size is Size.FULL else (24, 768, 1)
     async with AsyncExitStack() as stack:
         at = stage or await stack.enter_async_context(staged("tiny", workers=2, threads=1, worker_settings=_SETTINGS))
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=200)
+        # httpcore gives all that wait the same idle connection, and looks at every pair of connections each time: with
+        # a hundred kept open it is the client that takes seconds, and the requests are not simultaneous.
+        limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
         herd = Herd(at, await stack.enter_async_context(httpx.AsyncClient(limits=limits)), CLAIM.seed)
         for _ in range(4 if size is Size.FULL else 0):
             await asyncio.gather(*(herd.alone(length + _OWN) for _ in range(4)))
@@ -114,7 +116,7 @@ def _live(
         round(max(one - two for one, two in zip(first.ttft_ms, second.ttft_ms, strict=True)), 1)
         for first, second in zip(cold, warm, strict=True)
     ]
-    strangers = [round(run.stranger_ms - run.ttft_ms[0], 1) for run in warm]
+    strangers = [round(run.stranger_ms, 1) for run in warm]
     limit = round(statistics.median(strangers) + (max(alone) - min(alone)), 1)
     if timed:
         checks.check("live: requests a worker, max/mean", [*spread], f"<= {_SPREAD}", max(spread) <= _SPREAD)
@@ -122,7 +124,7 @@ def _live(
         checks.check(name, wait, f"<= {limit}", wait <= limit)
     return json.loads(json.dumps({
         "idle_alone_ms": {"median": round(statistics.median(alone), 1), "spread": round(max(alone) - min(alone), 1)},
-        "waits_ms": waits, "stranger_waits_ms": strangers, "max_over_mean": spread,
+        "waits_ms": waits, "stranger_computes_ms": strangers, "max_over_mean": spread,
         "by_worker": [run.by_worker for run in cold],
         "ttft_ms": [
             {"cold": [round(run.ttft_ms[0], 1), round(run.ttft_ms[-1], 1)],
