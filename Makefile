@@ -33,8 +33,10 @@ up: setup  ## two workers serving a real model behind the OpenAI API (ARGS="--wo
 demo: setup  ## a conversation survives a killed worker; table, picture, reports/demo.json
 	@$(BIN)/segue demo $(ARGS)
 
-# Two processes (tests/fixtures/lanes.py says which test runs in which); ARGS="-n 0" for one.
+# Two processes (tests/fixtures/lanes.py says which test runs in which); ARGS="-n 0" for one. Tests start hundreds
+# more, and each would compile the sources anew where PYTHONDONTWRITEBYTECODE is set.
 test: setup  ## every test, on real etcd and S3 processes and the tiny model
+	@$(BIN)/python -m compileall -q cli libs prove services tests
 	@$(BIN)/python -m pytest -n 2 $(ARGS) tests
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock

@@ -41,6 +41,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Lanes:
     return Lanes(config, log)
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    from tests.fixtures.lanes import turn
+
+    items.sort(key=turn)
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     from tests.fixtures.lanes import give_way
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.fixtures.lanes import COMPUTING, SERVED, give_way, lane
+from tests.fixtures.lanes import COMPUTING, SERVED, STORES, give_way, lane
 
 TESTS = Path(__file__).resolve().parents[1]
 
@@ -18,7 +18,8 @@ TESTS = Path(__file__).resolve().parents[1]
     [
         ("tests/worker/test_cow.py::test_a[tests/e2e/x]", "computing"),
         ("tests/worker/test_process.py::test_a", "live"),
-        ("tests/e2e/test_up.py::test_a", "live"),
+        ("tests/e2e/test_up.py::test_a", "cluster"),
+        ("tests/catalog/test_watch.py::test_a", "stores"),
         ("test_sample.py::test_a", "live"),
     ],
 )
@@ -27,7 +28,7 @@ def test_by_folder_and_file(nodeid: str, expected: str) -> None:
 
 
 def test_what_is_named_is_there() -> None:
-    assert all((TESTS / folder).is_dir() for folder in COMPUTING)
+    assert all((TESTS / folder).is_dir() for folder in COMPUTING | STORES)
     assert all((TESTS / file).is_file() for file in SERVED)
 
 
