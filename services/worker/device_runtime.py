@@ -230,8 +230,8 @@ class DeviceRuntime:
 
     def prefill(self) -> Sequence[PrefillCost]:
         """By length; from iterations without decoding lanes where there were some."""
-        timings = prefill_timings(self._loop.measurements())
-        return tuple(PrefillCost(length, ms_per_token) for length, ms_per_token in whole_prompts(timings))
+        prices = whole_prompts(prefill_timings(self._loop.measurements()), self._pool.sizes.step)
+        return tuple(PrefillCost(length, ms_per_token) for length, ms_per_token in prices)
 
     def decode(self) -> Sequence[DecodeCost]:
         """By decoding lanes."""
@@ -267,7 +267,7 @@ class DeviceRuntime:
                     return (JobAdvanced(assignment),)
                 found, length = self._loop.measurements(), len(request.tokens)
                 drawing_ms = step_ms(found.decode_step_ms, found.decoding_lanes)
-                behind_ms = prompts_ms(prefill_timings(found), [(held.ahead, length)])
+                behind_ms = prompts_ms(prefill_timings(found), [(held.ahead, length)], self._pool.sizes.step)
                 return (JobPrefilled(assignment, event.computed - held.start, drawing_ms, behind_ms),)
             case device.Token():
                 held.pages.computed(event.computed)

@@ -39,7 +39,7 @@ def measured(*prompts: int, budget: int = 512) -> Meter:
 def predicted(meter: Meter, tokens: int, length: int) -> float:
     """Prompt rows at their cost, and a decode step for the first token."""
     found = Measurements(prefill_token_ms=meter.prefill_token_ms, decode_step_ms=meter.decode_step_ms)
-    return prompts_ms(prefill_timings(found), [(tokens, length)]) + step_ms(found.decode_step_ms, 1)
+    return prompts_ms(prefill_timings(found), [(tokens, length)], 512) + step_ms(found.decode_step_ms, 1)
 
 
 @pytest.mark.parametrize("tokens", [10, 40, 120, 250])
@@ -88,7 +88,7 @@ def test_a_small_first_iteration_is_soon_outweighed() -> None:
 def test_more_lanes_than_were_measured_are_taken_for_the_most() -> None:
     timings = {1: Timing(1, 5.0, 5.0), 4: Timing(1, 9.0, 9.0)}
     assert [step_ms(timings, lanes) for lanes in (0, 1, 2, 4, 8)] == [0.0, 5.0, 9.0, 9.0, 9.0]
-    assert step_ms({}, 3) == 0.0 and prompts_ms([], [(5, 5)]) == 0.0
+    assert step_ms({}, 3) == 0.0 and prompts_ms([], [(5, 5)], 512) == 0.0
 
 
 @pytest.mark.parametrize(
@@ -174,11 +174,20 @@ def test_a_prompt_is_as_dear_as_its_rows_at_their_own_contexts(length: int) -> N
     for end in (512, 1_024, 1_536, 2_048) * 20:
         meter.iteration(512 * end / 10_000, 0, 512, end, drew=False)
     timings = prefill_timings(Measurements(prefill_token_ms=meter.prefill_token_ms))
-    price = next(ms for longest, ms in whole_prompts(timings) if length <= longest)
+    price = next(ms for longest, ms in whole_prompts(timings, 512) if length <= longest)
     exact = sum(min(512, length - start) * (start + 512) / 10_000 for start in range(0, length, 512))
-    assert prompts_ms(timings, [(length, length)]) == pytest.approx(exact, rel=0.15)
-    assert prompts_ms(timings, [(100, length)]) >= prompts_ms(timings, [(100, 100)])
+    assert prompts_ms(timings, [(length, length)], 512) == pytest.approx(exact, rel=0.15)
+    assert prompts_ms(timings, [(100, length)], 512) >= prompts_ms(timings, [(100, 100)], 512)
     if length in (512, 1_024, 2_048):
         assert price * length == pytest.approx(exact, rel=0.1)
     else:
         assert 0.99 * exact < price * length < 1.3 * exact, "by the price of its last rows it would be up to twice"
+
+
+def test_cheap_short_prompts_do_not_make_a_long_ones_first_iteration_seem_cheap() -> None:
+    meter = Meter()
+    for rows, end, ms in ((200, 200, 4.0), (512, 512, 32.0), (512, 1_024, 64.0)) * 20:
+        meter.iteration(ms, 0, rows, end, drew=False)
+    timings = prefill_timings(Measurements(prefill_token_ms=meter.prefill_token_ms))
+    took = [prompts_ms(timings, [(length, length)], 512) for length in (200, 512, 1_024)]
+    assert took == pytest.approx([4.0, 32.0, 96.0])

@@ -140,27 +140,29 @@ def prefill_timings(found: Measurements) -> list[tuple[int, Timing]]:
     return sorted({**found.prefill_beside_decode_token_ms, **found.prefill_token_ms}.items())
 
 
-def rows_ms(timings: Sequence[tuple[int, Timing]], start: int, end: int) -> float:
-    """Of a prompt's rows [start, end): each at the price of its own context, those behind the last bucket at its."""
+def rows_ms(timings: Sequence[tuple[int, Timing]], start: int, end: int, budget: int) -> float:
+    """Of a prompt's rows [start, end), `budget` an iteration. Priced as they are booked: all rows of an iteration by
+    the context at its end, those behind the last bucket by that one.
+    """
     total, at = 0.0, start
     for place, (longest, timing) in enumerate(timings):
-        to = end if place == len(timings) - 1 else min(end, longest)
+        to = end if end <= longest or place == len(timings) - 1 else longest - (longest - start) % budget
         total += max(0, to - at) * timing.recent_ms
         at = max(at, to)
     return total
 
 
-def whole_prompts(timings: Sequence[tuple[int, Timing]]) -> list[tuple[int, float]]:
+def whole_prompts(timings: Sequence[tuple[int, Timing]], budget: int) -> list[tuple[int, float]]:
     """Ms a token of whole prompts up to these lengths, half a bucket each: what is told of prices. A long one's first
     rows are cheaper than its last, and by the price of the last all of it would seem to take up to twice as long.
     """
     edges = sorted({edge for longest, _ in timings for edge in (longest * 3 // 4, longest)})
-    return [(edge, rows_ms(timings, 0, edge) / edge) for edge in edges]
+    return [(edge, rows_ms(timings, 0, edge, budget) / edge) for edge in edges]
 
 
-def prompts_ms(timings: Sequence[tuple[int, Timing]], prompts: Sequence[tuple[int, int]]) -> float:
+def prompts_ms(timings: Sequence[tuple[int, Timing]], prompts: Sequence[tuple[int, int]], budget: int) -> float:
     """Of all rows of these prompts: (tokens still to be fed, length they lead to)."""
-    return sum(rows_ms(timings, length - tokens, length) for tokens, length in prompts)
+    return sum(rows_ms(timings, length - tokens, length, budget) for tokens, length in prompts)
 
 
 def turnover(running: Sequence[int], waiting: Sequence[int], lanes: int, coming: int = 0) -> int:
@@ -184,7 +186,7 @@ def ahead_ms(found: Measurements, coming: Sequence[int], budget: int) -> float:
     one under way. `budget`: rows of an iteration.
     """
     prompts = (*found.pending_prompts, *((tokens, tokens) for tokens in coming))
-    rows, ms = sum(tokens for tokens, _ in prompts), prompts_ms(prefill_timings(found), prompts)
+    rows, ms = sum(tokens for tokens, _ in prompts), prompts_ms(prefill_timings(found), prompts, budget)
     steps, decoding, reading = found.decode_step_ms, found.decoding_lanes, found.prefilling_lanes
     if found.elapsed_ms:
         running = sum(tokens for tokens, _ in prompts[:reading])
