@@ -39,6 +39,11 @@ class Run:
         return sum(computed) / self.shared
 
     @property
+    def computing_ms(self) -> float:
+        """The longest that one of them was computed for: in a new herd, the common beginning."""
+        return max(_computing_ms(one) for one in self.seen)
+
+    @property
     def by_worker(self) -> dict[str, int]:
         return dict(sorted(Counter(str(one.served.get("worker", "")) for one in self.seen).items()))
 
@@ -76,8 +81,7 @@ class Herd:
         return (await self._unseen(length))[1]
 
     async def _stranger(self, length: int) -> float:
-        timings = (await self._unseen(length))[0].served["timings"]
-        return float(timings["prefill_ms"] + timings["first_token_ms"])
+        return _computing_ms((await self._unseen(length))[0])
 
     async def _unseen(self, length: int) -> tuple[Seen, float]:
         prompt = self.prompt(length)
@@ -106,6 +110,11 @@ class Herd:
         body = {"max_tokens": _NEW}
         seen = await stream(self._http, stage.cluster.base_url, stage.model, prompt, body, piece)
         return seen, ((first or time.perf_counter()) - began) * 1e3
+
+
+def _computing_ms(seen: Seen) -> float:
+    timings = seen.served["timings"]
+    return float(timings["prefill_ms"] + timings["first_token_ms"])
 
 
 def _written(metrics: str) -> bool:

@@ -6,7 +6,8 @@ beginning is resident already: so each herd is sent twice, and rank by rank the 
 more than computing takes a *stranger*: a prompt of that length that nobody has seen, sent with the second herd, by
 its worker's own clock. The noise floor is the spread of the time that such a prompt takes on the idle cluster.
 Before each herd the cluster comes to rest, so that none pays for what the one before has left to write; before the
-first, prompts side by side have measured both workers.
+first, prompts side by side have measured both workers. Told and not judged is how long the herd's own copies took: on
+a small machine two of them side by side take longer than one stranger.
 
 Simulated, eight workers are idle when the herd comes. A request's *wait for the common beginning* is the time from its
 arrival until a worker has taken it which then computes none of it, but fetches it or has it (or until a worker takes it
@@ -125,6 +126,7 @@ def _live(
     return json.loads(json.dumps({
         "idle_alone_ms": {"median": round(statistics.median(alone), 1), "spread": round(max(alone) - min(alone), 1)},
         "waits_ms": waits, "stranger_computes_ms": strangers, "max_over_mean": spread,
+        "herd_computes_ms": [round(run.computing_ms, 1) for run in cold],
         "by_worker": [run.by_worker for run in cold],
         "ttft_ms": [
             {"cold": [round(run.ttft_ms[0], 1), round(run.ttft_ms[-1], 1)],
