@@ -97,7 +97,9 @@ def test_removed_is_gone_but_held_bytes_stay(bench, made):
     opened = open_verified(bench.source, wanted, within=WITHIN)
     bench.keeper.remove(wanted.key, within=WITHIN)
     bench.keeper.remove(wanted.key, within=WITHIN)
-    assert bytes(opened.view.data) == encoded.to_bytes()
+    # Compared apart: where CI is set, pytest spells out how so many bytes differ, for minutes.
+    unchanged = bytes(opened.view.data) == encoded.to_bytes()
+    assert unchanged
     with pytest.raises(MissingObjectError):
         open_verified(bench.source, wanted, within=WITHIN)
     opened.release()
