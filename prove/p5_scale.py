@@ -18,8 +18,9 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median
 
 from pydantic import JsonValue
 
@@ -41,6 +42,7 @@ CLAIM = Claim(
 )
 PEER = Path(__file__).resolve().parents[1] / ".venv-peers" / "bin" / "python"
 _PEER_S = 300.0
+_TURNS = 7
 _STARTS_S = 120.0  # what a replay may take beyond its own time
 _BOTH_PLAY = 20_000  # requests that are replayed compiled and interpreted
 _SEAM = 0.05  # by which the mean time to first token of the same requests may differ between the spans
@@ -82,7 +84,7 @@ def _memory(chunks: int) -> dict[str, float]:
 
 
 async def _matching(checks: Checks, details: dict[str, JsonValue], count: int) -> None:
-    """The same chains and holders for both, one after the other."""
+    """The same chains and holders for both, in turns: a machine's speed changes within seconds."""
     draw = random.Random(CLAIM.seed)
     names = [[draw.getrandbits(63) for _ in range(32)] for _ in range(count)]
     held = [[(worker, 32) for worker in draw.sample(range(64), draw.randint(1, 4))] for _ in names]
@@ -92,14 +94,7 @@ async def _matching(checks: Checks, details: dict[str, JsonValue], count: int) -
         for worker, depth in holders:
             for name in chain[:depth]:
                 index.add(index.slot(f"w{worker}"), Resident(name, 256, Tier.GPU, "f"), 0.0)
-    rates = []
-    for _ in range(7):
-        began = time.perf_counter()
-        for chain in chains:
-            index.find_matches(chain)
-        rates.append(len(chains) / (time.perf_counter() - began))
-    ours = max(rates)
-    details["matches_per_s"] = round(ours)
+    details["matches_per_s"] = round(_matches_per_s(index, chains))
     matched = index.find_matches(chains[0])
     checks.equal("matched", matched, {f"w{worker}": depth for worker, depth in held[0]})
     if not PEER.exists():
@@ -110,14 +105,29 @@ async def _matching(checks: Checks, details: dict[str, JsonValue], count: int) -
         given = Path(folder) / "chains.json"
         given.write_text(json.dumps({"chains": names, "held": held}))
         script = Path(__file__).with_name("peer_radix.py")
-        done = await finished([str(PEER), str(script), str(given)], _PEER_S)
-    if done.code:
-        details["peer_matches_per_s"] = done.stderr[-500:]
-        checks.check("peer was measured", done.code, 0, count < 1_000)
-        return
-    theirs = float(json.loads(done.stdout)["per_s"])
-    details["peer_matches_per_s"] = round(theirs)
+        turns: list[tuple[float, float]] = []
+        for _ in range(_TURNS if count >= 1_000 else 1):
+            done = await finished([str(PEER), str(script), str(given)], _PEER_S)
+            if done.code:
+                details["peer_matches_per_s"] = done.stderr[-500:]
+                checks.check("peer was measured", done.code, 0, count < 1_000)
+                return
+            turns.append((_matches_per_s(index, chains), float(json.loads(done.stdout)["per_s"])))
+    ours, theirs = (median(rates) for rates in zip(*turns, strict=True))
+    details["matches_per_s"], details["peer_matches_per_s"] = round(ours), round(theirs)
+    details["matches_by_turn"] = [[round(one), round(other)] for one, other in turns]
     checks.check("matches a second over the peer's", round(ours / theirs, 2), 1.0, ours >= theirs or count < 1_000)
+
+
+def _matches_per_s(index: ResidencyIndex, chains: Sequence[Sequence[str]]) -> float:
+    """The best of seven rounds, as the peer's."""
+    rates = []
+    for _ in range(7):
+        began = time.perf_counter()
+        for chain in chains:
+            index.find_matches(chain)
+        rates.append(len(chains) / (time.perf_counter() - began))
+    return max(rates)
 
 
 async def _cell(checks: Checks, details: dict[str, JsonValue], workers: int, requests: int) -> int:
