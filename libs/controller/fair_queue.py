@@ -95,9 +95,9 @@ class FairQueue:
         tenant.virtual += tenant.trying.pop(waiter.key) / self._weight(waiter.tenant)
         self._leave_if_idle(waiter.tenant)
 
-    def take(self, skip: set[str]) -> Waiter | None:
-        """The next waiter whose key is not in `skip`, for good."""
-        waiter = self.lend(skip)
+    def take(self) -> Waiter | None:
+        """The next waiter, for good."""
+        waiter = self.lend(set())
         if waiter is not None:
             self.settle(waiter)
         return waiter

@@ -70,7 +70,7 @@ class OfferWindows:
         """A held request for which there is a window now; the window is kept for it from here on."""
         for process, queue in self._queues.items():
             if self._used(process) < self._bound:
-                waiter = queue.take(set())
+                waiter = queue.take()
                 assert waiter is not None  # an empty queue is forgotten
                 self._left(waiter.key, process)
                 self._woken[waiter.key] = process

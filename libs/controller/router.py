@@ -212,7 +212,6 @@ class RouterMachine(RouterActions):
             deadline_at_ms=self._now + budget_ms,
             prompt=prompt,
             base=base,
-            admitted=base > 0,
             fingerprint=event.submission.fingerprint,
         )
         self._requests[request.request_id] = state

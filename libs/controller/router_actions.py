@@ -150,7 +150,6 @@ class RouterActions:
             return
         choice = state.remaining.pop(0)
         state.attempt_number += 1
-        state.admitted = True
         request = state.attempt_request(self._now)
         assignment = AssignmentId(request.request_id, state.attempt_number)
         state.active = state.last = Attempt(assignment, choice, candidate, self._now)

@@ -73,7 +73,6 @@ class RequestState:
     obstacle: Obstacle | None = None
     waiter: Waiter | None = None  # as it was lent, while a wake is being tried
     passes: int = 0  # further waiters its slot may visit
-    admitted: bool = False  # has been offered before, here or by a router that was lost: not queued behind newcomers
     # held for a prefix
     herd: Herd | None = None  # since it was held first; the patience as of then
     held_at_ms: float = 0.0  # when that was
@@ -82,6 +81,11 @@ class RequestState:
     usage_base: Usage | None = None  # of the first attempt that delivered
     workers: tuple[str, ...] = ()
     tier: Tier = Tier.UNSPECIFIED
+
+    @property
+    def admitted(self) -> bool:
+        """Whether it has been offered before, here or by a router that was lost: not queued behind newcomers."""
+        return self.attempt_number > 0 or self.base > 0
 
     @property
     def delivered(self) -> int:

@@ -16,7 +16,7 @@ def waiter(key: str, tenant: str = "t", arrival: int = 0, priority: int = 0, cos
 
 def drain(queue: FairQueue) -> list[str]:
     taken = []
-    while (one := queue.take(set())) is not None:
+    while (one := queue.take()) is not None:
         taken.append(one.key)
     return taken
 
@@ -36,7 +36,7 @@ def test_shares_are_of_work_and_follow_the_weights() -> None:
         queue.add(waiter(f"big{number}", "big", number, cost=50))
     served = Counter[str]()
     for _ in range(400):
-        one = queue.take(set())
+        one = queue.take()
         assert one is not None
         served[one.tenant] += int(one.cost)
     assert 1.8 <= served["gold"] / served["many"] <= 2.2
@@ -48,9 +48,9 @@ def test_a_flood_does_not_delay_another_tenant() -> None:
     for number in range(500):
         queue.add(waiter(f"f{number}", "flood", number))
     for _ in range(100):
-        queue.take(set())
+        queue.take()
     queue.add(waiter("late", "quiet", 10_000))
-    assert "late" in {queue.take(set()).key for _ in range(2)}  # type: ignore[union-attr]
+    assert "late" in {queue.take().key for _ in range(2)}  # type: ignore[union-attr]
 
 
 def test_idling_saves_up_no_credit() -> None:
@@ -60,10 +60,10 @@ def test_idling_saves_up_no_credit() -> None:
     for number in range(200):
         queue.add(waiter(f"b{number}", "busy", number))
     for _ in range(100):
-        queue.take(set())
+        queue.take()
     for number in range(50):
         queue.add(waiter(f"i{number}", "idle", number))
-    served = Counter(queue.take(set()).tenant for _ in range(40))  # type: ignore[union-attr]
+    served = Counter(queue.take().tenant for _ in range(40))  # type: ignore[union-attr]
     assert abs(served["idle"] - served["busy"]) <= 2
 
 
@@ -77,7 +77,7 @@ def test_tries_that_find_no_room_change_nobodys_turn(steps: list[tuple[str, int,
             if one is not None:
                 tried.restore(one)
         if served:
-            assert tried.take(set()) == calm.take(set())
+            assert tried.take() == calm.take()
     assert drain(tried) == drain(calm)
 
 
@@ -89,7 +89,7 @@ def test_bounds_streams_apart() -> None:
     assert queue.add(waiter("d", "y")) is None
     assert queue.add(waiter("e", "z")) is Refusal.QUEUE
     assert queue.add(waiter("s", "x", streaming=True)) is None
-    first = queue.take(set())
+    first = queue.take()
     assert first is not None and first.key == "s"
 
 
