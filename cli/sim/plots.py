@@ -8,10 +8,9 @@ from typing import Any
 
 from libs.simulation.fuzz import Run
 from libs.simulation.runtime import Span
-from libs.simulation.traces.costs import Error
 from libs.simulation.traces.recorded import read, scaled
 from libs.simulation.traces.replay import Setting, loaded, run
-from libs.simulation.traces.suite import CALIBRATION, Wanted
+from libs.simulation.traces.suite import Wanted, calibrating
 from libs.simulation.world import World
 
 _BINS = 60
@@ -26,7 +25,7 @@ def draw(wanted: Wanted, path: Path) -> None:
     rows = scaled(rows, loaded(rows, rho, tiers, wanted.workers))
     count = len(wanted.policies)
     figure, axes = _figure([1.5] + [1.0] * count)
-    skip = int(CALIBRATION * len(rows)) if error is Error.PERSISTENT else 0
+    skip = calibrating(error, len(rows))
     begin, end = rows[skip].at_ms, rows[-1].at_ms
     width = max(1.0, (end - begin) / _BINS)
     left_s = (begin - rows[0].at_ms) / 1_000

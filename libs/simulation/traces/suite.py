@@ -11,7 +11,7 @@ import os
 import statistics
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, as_completed
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from functools import lru_cache
 from pathlib import Path
 
@@ -48,6 +48,11 @@ class Cell:
 
 _Run = tuple[TierSet, float, Error, str, int]  # and the seed
 _Key = tuple[TierSet, float, Error, str]
+
+
+def calibrating(error: Error, requests: int) -> int:
+    """How many of a trace's first requests are learned from and not counted."""
+    return int(CALIBRATION * requests) if error is Error.PERSISTENT else 0
 
 
 def compare(wanted: Wanted, progress: Callable[[int, int], None] | None = None) -> list[Cell]:
@@ -136,7 +141,5 @@ def _load(wanted: Wanted, tiers: TierSet, rho: float) -> float:
 def _replay(wanted: Wanted, one: _Run, factor: float) -> Figures:
     tiers, _, error, name, seed = one
     rows = scaled(_rows(wanted.trace, wanted.limit), factor)
-    setting = Setting(name, tiers, error, seed, wanted.workers)
-    if error is Error.PERSISTENT:
-        setting = replace(setting, skip=int(CALIBRATION * len(rows)))
+    setting = Setting(name, tiers, error, seed, wanted.workers, skip=calibrating(error, len(rows)))
     return figures(run(rows, setting))
