@@ -9,6 +9,12 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+"""The hub id that `segue up` serves unless another model is given."""
+
+DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+"""A smaller model of the same family, for the demo and for tests that need real weights."""
+
 Progress = Callable[[str, float], None]
 """Called with what is being done and the fraction that is done."""
 
