@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib import metadata
 from pathlib import Path
 from typing import Annotated
 
@@ -10,7 +11,11 @@ import typer
 
 from cli import up as up_command
 from cli.cache.app import app as cache_commands
+from cli.connection import LOCAL_DEFAULT, local_cluster
 from cli.decisions.app import app as decision_commands
+from cli.discovery import DEFAULT_STATE
+from cli.embedded.cluster import ClusterSpec
+from cli.embedded.models import DEFAULT_MODEL
 from cli.sim.app import app as sim_commands
 from cli.top.command import top as top_command
 
@@ -18,7 +23,7 @@ app = typer.Typer(
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    help="Segue: open-weight language models behind an OpenAI-compatible API; no prompt is paid for twice.",
+    help="Serve open-weight language models behind an OpenAI-compatible API, with a KV cache that outlives workers.",
 )
 
 app.add_typer(cache_commands, name="cache")
@@ -31,8 +36,8 @@ Models = Annotated[
     typer.Option(
         "--model",
         metavar="MODEL",
-        help="gemma3-270m, tiny, a model folder, a .gguf file or a hub id; may be repeated.",
-        show_default="gemma3-270m",
+        help="A Hugging Face model id, a model folder, a .gguf file, or tiny (random weights); may be repeated.",
+        show_default=DEFAULT_MODEL,
     ),
 ]
 Workers = Annotated[int, typer.Option(min=1, max=64, metavar="N", help="Workers per model, at most 64.")]
@@ -54,11 +59,26 @@ Fresh = Annotated[bool, typer.Option("--fresh", help="Delete everything in the s
 Otlp = Annotated[str | None, typer.Option(metavar="URL", help="OTLP/gRPC collector for traces, as http://HOST:PORT.")]
 
 
+def _print_version(requested: bool) -> None:
+    if requested:
+        print(f"segue {metadata.version('segue')}")
+        raise typer.Exit
+
+
+@app.callback()
+def _global_options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    pass
+
+
 @app.command()
 def up(
     model: Models = None,
     workers: Workers = 2,
-    device: Device = "cpu",
+    device: Device = "auto",
     threads: Threads = None,
     port: Annotated[
         int | None,
@@ -75,24 +95,48 @@ def up(
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
     ] = None,
-    state: State = Path(".segue"),
+    state: State = DEFAULT_STATE,
     fresh: Fresh = False,
     otlp: Otlp = None,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Stream the logs of all processes.")] = False,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C."""
-    options = up_command.Options(
-        models=tuple(model or ["gemma3-270m"]),
+    spec = ClusterSpec(
+        state=state.absolute(),
+        models=tuple(model or [DEFAULT_MODEL]),
         workers=workers,
         device=device,
         threads=threads,
-        port=port,
+        port=up_command.default_port() if port is None else port,
         echo=echo,
         chat_templates=tuple(chat_template or ()),
-        state=state,
-        fresh=fresh,
         otlp_endpoint=otlp,
     )
-    raise typer.Exit(up_command.run(options))
+    raise typer.Exit(up_command.run(spec, fresh=fresh, verbose=verbose))
+
+
+@app.command()
+def chat(
+    url: Annotated[
+        str | None,
+        typer.Option("--url", metavar="URL", help="Base URL of the API, ending in /v1.", show_default=LOCAL_DEFAULT),
+    ] = None,
+    model: Annotated[
+        str | None, typer.Option(metavar="NAME", help="A served model.", show_default="the first one")
+    ] = None,
+    system: Annotated[str | None, typer.Option(metavar="TEXT", help="The system prompt.")] = None,
+    temperature: Annotated[float, typer.Option(min=0, max=2, help="Sampling temperature; 0 is greedy.")] = 0.2,
+    max_tokens: Annotated[int | None, typer.Option(min=1, metavar="N", help="Token limit of each answer.")] = None,
+    api_key: Annotated[
+        str, typer.Option(metavar="KEY", envvar="SEGUE_API_KEY", help="The API key, if the ingress requires one.")
+    ] = "none",
+) -> None:
+    """Chat with a served model, and see how much of each prompt came from the KV cache."""
+    # Importing the OpenAI client would slow every other command down.
+    from cli import chat as chat_command
+
+    url = url or local_cluster("--url URL").api_url
+    raise typer.Exit(chat_command.run(url, api_key, model, system, temperature, max_tokens))
 
 
 @app.command()

@@ -14,6 +14,7 @@ import grpc
 import typer
 from rich.console import Console
 
+from cli.discovery import DiscoveryError, LocalCluster, find_cluster
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.service.channel import open_channel
 from libs.service.errors import StartError, read_error
@@ -24,21 +25,24 @@ T = TypeVar("T")
 # Progress and words go here, so that standard output holds the answer alone.
 console = Console(stderr=True)
 
+LOCAL_DEFAULT = "the running local cluster"
+
 _GROUP = ContextVar("group", default="segue")
 
 
 @dataclass(frozen=True)
 class Target:
-    """address: HOST:PORT of the service; the files as in the services' settings."""
+    """A service's HOST:PORT and the TLS files to reach it. No address stands for the local cluster's catalog."""
 
-    address: str
+    address: str | None
     ca_file: Path | None = None
     cert_file: Path | None = None
     key_file: Path | None = None
 
 
 Catalog = Annotated[
-    str, typer.Option(metavar="HOST:PORT", envvar="SEGUE_CATALOG", help="A catalog; any replica will do.")
+    str | None,
+    typer.Option(metavar="HOST:PORT", envvar="SEGUE_CATALOG", help="Any catalog replica.", show_default=LOCAL_DEFAULT),
 ]
 CaFile = Annotated[
     Path | None, typer.Option(metavar="FILE", envvar="SEGUE_TLS_CA_FILE", help="For TLS: as the services'.")
@@ -54,7 +58,7 @@ Json = Annotated[bool, typer.Option("--json", help="One JSON document on standar
 
 def connect(
     context: typer.Context,
-    catalog: Catalog = "127.0.0.1:7004",
+    catalog: Catalog = None,
     ca_file: CaFile = None,
     cert_file: CertFile = None,
     key_file: KeyFile = None,
@@ -72,10 +76,12 @@ def run(
     what: str = "catalog",
 ) -> T:
     """`command` with the generated client; typer.Exit(1) with one line on standard error if it fails."""
+    # The address is resolved here and not in `connect`, so that a subcommand's --help works without a cluster.
+    address = target.address or local_cluster("--catalog HOST:PORT").catalog
 
     async def connected() -> T:
         transport = Transport(ca_file=target.ca_file, cert_file=target.cert_file, key_file=target.key_file)
-        channel = open_channel(target.address, transport)
+        channel = open_channel(address, transport)
         try:
             return await command(stub(channel))
         finally:
@@ -86,11 +92,19 @@ def run(
     except grpc.aio.AioRpcError as error:
         known = read_error(error)
         remedy = f": {known.remedy}" if known.remedy and known.remedy not in known.message else ""
-        fail(f"{what} at {target.address}: {known.message}{remedy}")
+        fail(f"{what} at {address}: {known.message}{remedy}")
     except StartError as error:
         fail(f"{error}: {error.remedy}")
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
+
+
+def local_cluster(option: str) -> LocalCluster:
+    """Find the running local cluster, or end the command with a message that suggests `option`."""
+    try:
+        return find_cluster(option)
+    except DiscoveryError as error:
+        fail(str(error))
 
 
 def fail(message: str) -> NoReturn:

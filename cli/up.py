@@ -1,21 +1,23 @@
-"""`segue up`: the embedded cluster on a terminal."""
+"""`segue up`: run a whole cluster on this machine."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import shlex
+import shutil
 import signal
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, closing, contextmanager
 from pathlib import Path
 
-from rich.console import Console
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
+from cli.connection import console
+from cli.discovery import LocalCluster, announce
 from cli.embedded.binaries import BinaryNotFoundError
-from cli.embedded.children import ChildFailedError, Sink
+from cli.embedded.children import ChildFailedError
 from cli.embedded.cluster import (
     Cluster,
     ClusterSpec,
@@ -26,7 +28,7 @@ from cli.embedded.cluster import (
     port_is_free,
     running,
 )
-from cli.embedded.console import PrefixedConsole
+from cli.embedded.logs import ClusterLogs
 from cli.embedded.models import ModelUnavailableError
 from cli.embedded.ports import NoFreePortError
 
@@ -43,104 +45,115 @@ START_ERRORS = (
 """What can keep a cluster from starting; each text carries the value and the remedy."""
 
 
-@dataclass(frozen=True)
-class Options:
-    """What the command line said."""
-
-    models: tuple[str, ...]
-    workers: int
-    device: str
-    threads: int | None
-    port: int | None
-    echo: bool
-    chat_templates: tuple[str, ...]
-    state: Path
-    fresh: bool
-    otlp_endpoint: str | None
-
-    def spec(self) -> ClusterSpec:
-        port = self.port if self.port is not None else (DEFAULT_PORT if port_is_free(DEFAULT_PORT) else 0)
-        return ClusterSpec(
-            state=self.state.absolute(),
-            models=self.models,
-            workers=self.workers,
-            device=self.device,
-            threads=self.threads,
-            port=port,
-            echo=self.echo,
-            otlp_endpoint=self.otlp_endpoint,
-            chat_templates=self.chat_templates,
-        )
+def default_port() -> int:
+    """Return the usual API port if it is free, otherwise 0, which stands for any free port."""
+    return DEFAULT_PORT if port_is_free(DEFAULT_PORT) else 0
 
 
-@contextmanager
-def progress_bar(console: Console) -> Iterator[Progress]:
-    """One line that says what is being waited for."""
-    columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True) as bar:
-        yield bar
+def curl_example(cluster: Cluster, model: str) -> str:
+    """Return a chat request that can be pasted into a shell."""
+    messages = [{"role": "user", "content": "Why is the sea salty?"}]
+    body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": 64}
+    return (
+        f"curl {cluster.base_url}/chat/completions -H 'Content-Type: application/json' \\\n"
+        f"  -d {shlex.quote(json.dumps(body))}"
+    )
 
 
-def ready_line(cluster: Cluster, model: str) -> str:
-    """A command that can be pasted."""
-    body = {"model": model, "messages": [{"role": "user", "content": "Tell me about the sea."}], "max_tokens": 64}
-    return f"curl {cluster.base_url}/chat/completions -H 'Content-Type: application/json' \\\n  -d '{json.dumps(body)}'"
+def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
+    """Run a cluster until Ctrl-C or SIGTERM, and return the exit code.
 
-
-def run(options: Options) -> int:
-    """Until Ctrl-C or SIGTERM; returns the exit code."""
+    Args:
+        spec: The cluster to run.
+        fresh: Delete the previous state first.
+        verbose: Show every log line, not only warnings and errors.
+    """
     try:
-        asyncio.run(_up(options))
+        if fresh:
+            clear(spec.state)
+        with closing(ClusterLogs(spec.state / "logs", console, verbose=verbose)) as logs:
+            asyncio.run(_serve(spec, logs))
     except START_ERRORS as error:
-        print(f"segue up: {error}", file=sys.stderr)
+        _report(str(error))
+        return 1
+    except OSError as error:
+        _report(f"{error}: check that the --state folder and the user's cache folder are writable")
         return 1
     except (KeyboardInterrupt, asyncio.CancelledError):
-        print("segue up: interrupted while starting; everything is stopped", file=sys.stderr)
+        _report("interrupted while starting; everything is stopped")
         return 130
     return 0
 
 
-async def _up(options: Options) -> None:
-    if options.fresh:
-        clear(options.state)
-    console = Console(stderr=True)
-    stop = asyncio.Event()
-    starting = asyncio.current_task()
-    ready = False
+async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
+    this_task = asyncio.current_task()
+    assert this_task is not None
+    _on_stop_signal(this_task.cancel)
+    async with AsyncExitStack() as stack:
+        with _startup_progress() as progress:
+            cluster = await stack.enter_async_context(running(spec, logs, progress))
+        stop = asyncio.Event()
+        _on_stop_signal(stop.set)
+        addresses = LocalCluster(
+            state=spec.state,
+            api_url=cluster.base_url,
+            router=cluster.router_target,
+            catalog=cluster.catalog_target,
+            s3_settings=cluster.s3_settings(),
+        )
+        with announce(addresses):
+            print(_summary(cluster, logs.folder), flush=True)
+            await stop.wait()
+        _report("stopping; the workers save their KV cache first")
 
-    def on_signal() -> None:
-        if ready:
-            stop.set()
-        elif starting is not None:
-            starting.cancel()
 
-    loop = asyncio.get_running_loop()
-    for which in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(which, on_signal)
-    sink: Sink = PrefixedConsole()
-    with progress_bar(console) as bar:
+def _on_stop_signal(handler: Callable[[], object]) -> None:
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, handler)
+
+
+@contextmanager
+def _startup_progress() -> Iterator[Callable[[str, float], None]]:
+    """Yield a callback that draws a progress bar on a terminal, and elsewhere prints each step once."""
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn())
+    printed: set[str] = set()
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
         task = bar.add_task("starting", total=1.0)
 
-        def through_bar(name: str, line: str) -> None:
-            bar.stop()
-            sink(name, line)
-            bar.start()
+        def update(step: str, fraction: float) -> None:
+            # A bar that reaches its total stops its spinner and clock for good, although more steps follow.
+            bar.update(task, description=step, completed=min(fraction, 0.99))
+            if not console.is_terminal and step not in printed:
+                printed.add(step)
+                _report(step)
 
-        active: list[Sink] = [through_bar if console.is_terminal else sink]
+        yield update
 
-        said: list[str] = []
 
-        def progress(doing: str, fraction: float) -> None:
-            bar.update(task, description=doing, completed=fraction)
-            if not console.is_terminal and doing not in said[-1:]:
-                said.append(doing)
-                print(f"segue up: {doing}", file=sys.stderr, flush=True)
+def _summary(cluster: Cluster, log_folder: Path) -> str:
+    rows = {
+        "API": cluster.base_url,
+        "model": ", ".join(cluster.folders),
+        "router": f"{cluster.router_target} (gRPC)",
+        "catalog": f"{cluster.catalog_target} (gRPC)",
+        **{name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()},
+        "logs": _short_path(log_folder),
+    }
+    table = "\n".join(f"  {label:<10}{value}" for label, value in rows.items())
+    # `make up` runs this command from a virtual environment that the user has not activated.
+    segue = "segue" if shutil.which("segue") else _short_path(Path(sys.executable).with_name("segue"))
+    return (
+        f"\nSegue is ready. Ctrl-C stops it.\n\n{table}\n\n"
+        "Try these in another terminal:\n\n"
+        f"{segue} chat        # chat, and see what each turn reused\n"
+        f"{segue} cache ls    # list the stored KV cache\n"
+        f"{curl_example(cluster, next(iter(cluster.folders)))}\n"
+    )
 
-        async with running(options.spec(), lambda name, line: active[0](name, line), progress) as cluster:
-            active[0] = sink
-            bar.stop()
-            ready = True
-            name = next(iter(cluster.folders))
-            print(f"\nSegue is ready: {cluster.base_url}\n\n{ready_line(cluster, name)}\n", flush=True)
-            await stop.wait()
-            print("segue up: stopping (workers publish what only they hold)", file=sys.stderr, flush=True)
+
+def _short_path(path: Path) -> str:
+    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
+
+
+def _report(message: str) -> None:
+    print(f"segue up: {message}", file=sys.stderr, flush=True)

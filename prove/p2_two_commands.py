@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from cli.up import ready_line
+from cli.up import curl_example
 from prove.checks import Checks
 from prove.processes import alive, descendants, finished, started
 from prove.report import ROOT, Claim, Outcome, Size
@@ -50,7 +50,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     """See the module."""
     if stage is not None:
         checks = Checks()
-        await _answers(checks, "the ready line's command", ready_line(stage.cluster, stage.model), dict(os.environ))
+        await _answers(checks, "the ready line's command", curl_example(stage.cluster, stage.model), dict(os.environ))
         return checks.outcome()
     with tempfile.TemporaryDirectory(prefix="segue-clone-") as folder:
         return await _from_nothing(Path(folder))

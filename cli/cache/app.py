@@ -116,7 +116,8 @@ def verify(
     With --repair the catalog then removes the facts whose objects are gone (with --dry-run it says which): it asks for
     each object itself, so --facts-only saves reading them all here.
 
-    The bucket is read with the catalog's settings: SEGUE_CATALOG_S3_ENDPOINT, SEGUE_CATALOG_S3_BUCKET,
+    A local cluster's bucket is found automatically. With --catalog,
+    the bucket is read with the catalog's settings: SEGUE_CATALOG_S3_ENDPOINT, SEGUE_CATALOG_S3_BUCKET,
     SEGUE_CATALOG_S3_ACCESS_KEY, SEGUE_CATALOG_S3_SECRET_KEY, or the same keys in --config.
     """
     # Its imports would slow every other command down.
@@ -126,7 +127,7 @@ def verify(
         raise typer.BadParameter("chains are repaired as wholes: --repair goes with --fingerprint and --owner only")
     if dry_run and not repair:
         raise typer.BadParameter("--dry-run goes with --repair: without it nothing is changed anyway")
-    bucket = None if facts_only else verify_command.bucket_of(config, s3_endpoint)
+    bucket = None if facts_only else verify_command.bucket_of(context.obj, config, s3_endpoint)
     mending = (verify_command.Mending.DRY if dry_run else verify_command.Mending.REPAIR) if repair else None
     if verify_command.verify(context.obj, fingerprint, owner, hash_prefix, bucket, mending, as_json):
         raise typer.Exit(1)

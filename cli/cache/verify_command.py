@@ -19,7 +19,7 @@ from cli.cache import tables
 from cli.cache.chunks import all_chunks
 from cli.cache.inventory import plain_collected, size_of, size_text
 from cli.cache.verify import Fault, verify_objects, walk
-from cli.connection import Target, fail, run
+from cli.connection import Target, fail, local_cluster, run
 from cli.output import bar, print_json
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.settings import SettingsError, load
@@ -133,11 +133,15 @@ async def _objects(target: StoreTarget, wanted: list[pb.ListedChunk], faults: li
     return read
 
 
-def bucket_of(config: Path | None, s3_endpoint: str) -> StoreTarget:
-    """From the catalog's settings. Ends the command if they are wrong."""
+def bucket_of(catalog: Target, config: Path | None, s3_endpoint: str) -> StoreTarget:
+    """Locate the bucket from the catalog's settings, or end the command if they are wrong."""
+    environment = dict(os.environ)
+    if catalog.address is None:
+        local = local_cluster("--catalog HOST:PORT").s3_settings
+        environment |= {CatalogSettings.variable(name): value for name, value in local.items()}
     flags = [*(["--config", str(config)] if config else []), *(["--s3-endpoint", s3_endpoint] if s3_endpoint else [])]
     try:
-        settings = load(CatalogSettings, flags, os.environ)
+        settings = load(CatalogSettings, flags, environment)
     except SettingsError as error:
         fail(str(error))
     url = urlsplit(settings.s3_endpoint)

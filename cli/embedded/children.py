@@ -136,7 +136,7 @@ class Child:
         try:
             await self.wait_ended(self.spec.stop_within)
         except TimeoutError:
-            self._say(f"still alive {self.spec.stop_within:g} s after SIGTERM: killing it")
+            self._say(f"supervisor: still alive {self.spec.stop_within:g} s after SIGTERM: killing it")
             self.kill(signal.SIGKILL)
             await self.wait_ended(5.0)
 
@@ -151,7 +151,7 @@ class Child:
                     return
                 if time.monotonic() - began >= self.spec.steady_after:
                     pause = self.spec.backoff
-                self._say(f"{_describe_exit(self.exit_code)}; starting it again in {pause:g} s")
+                self._say(f"supervisor: {_describe_exit(self.exit_code)}; starting it again in {pause:g} s")
                 await self._set(State.WAITING)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._wake.wait(), pause)
@@ -179,7 +179,7 @@ class Child:
             )
         except OSError as error:
             self.exit_code = 127
-            self._say(f"cannot be started: {error}")
+            self._say(f"supervisor: cannot be started: {error}")
             return
         self.pid = process.pid
         if self._stopping:  # stop() came while the process was being spawned

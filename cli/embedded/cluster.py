@@ -6,6 +6,7 @@ State lies under one directory:
 
     etcd/  s3/          the two stores
     workers/<id>/       each worker's chunk directory
+    logs/               one log file per process, under `segue up`
     tenant.secret       behind every tenant's salt; made once
     lock                held while a cluster runs here
 """
@@ -37,7 +38,7 @@ from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 
 Progress = Callable[[str, float], None]
 _PROBE_TIMEOUT_S = 1.0
-_STATE = frozenset({"etcd", "s3", "workers", "tenant.secret", "lock"})
+_STATE = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
 """All that a state directory may hold."""
 _KNOWN_WITHIN_S = 60.0
 _WORKER_READY_S = 600.0
@@ -249,9 +250,10 @@ class Cluster:
         return [name for name in self.folders for _ in range(self.spec.workers)]
 
     def _catalog_settings(self, etcd: EtcdServer) -> dict[str, str]:
-        return {"etcd_endpoint": etcd.endpoint} | self._s3_settings()
+        return {"etcd_endpoint": etcd.endpoint} | self.s3_settings()
 
-    def _s3_settings(self) -> dict[str, str]:
+    def s3_settings(self) -> dict[str, str]:
+        """Return the settings with which the catalog and the workers reach the bucket."""
         return {
             "s3_endpoint": self.s3_server.url,
             "s3_bucket": self.s3_server.bucket,
@@ -278,7 +280,7 @@ class Cluster:
             "name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
-            **self._s3_settings(),
+            **self.s3_settings(),
             **({"echo": "true"} if spec.echo else {"model": str(self.folders[model]), "device": spec.device}),
             **({} if spec.echo else {"threads": str(threads)}),
             **spec.worker_settings,

@@ -13,20 +13,23 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from cli.connection import CaFile, CertFile, Json, KeyFile, Target, run
+from cli.connection import LOCAL_DEFAULT, CaFile, CertFile, Json, KeyFile, Target, local_cluster, run
 from cli.output import print_json
 from cli.top.view import Sample, screen
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 
 _ANSWER_S = 5.0
 
-Router = Annotated[str, typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="The router to look at.")]
+Router = Annotated[
+    str | None,
+    typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="The router to look at.", show_default=LOCAL_DEFAULT),
+]
 Once = Annotated[bool, typer.Option("--once", help="Draw it once and end.")]
 Every = Annotated[float, typer.Option(min=0.1, max=3_600, metavar="SECONDS", help="Time between two looks.")]
 
 
 def top(
-    router: Router = "127.0.0.1:7000",
+    router: Router = None,
     once: Once = False,
     as_json: Json = False,
     every: Every = 1.0,
@@ -35,15 +38,16 @@ def top(
     key_file: KeyFile = None,
 ) -> None:
     """Watch a router's tunnels to workers: contours, generations, floors, coverage, drops. Ctrl-C ends it."""
-    target = Target(router, ca_file, cert_file, key_file)
+    address = router or local_cluster("--router HOST:PORT").router
+    target = Target(address, ca_file, cert_file, key_file)
 
     async def show(stub: Any) -> None:
         if as_json:
             print_json(MessageToDict((await _ask(stub)).pool, preserving_proto_field_name=True))
         elif once:
-            Console().print(screen(await _ask(stub), None, router))
+            Console().print(screen(await _ask(stub), None, address))
         else:
-            await _watch(stub, router, every)
+            await _watch(stub, address, every)
 
     run(target, show, stub=router_pb2_grpc.RouterStub, what="router")
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import httpx
+import pytest
 
 from prove.processes import alive, descendants, finished, started
 
@@ -101,6 +102,30 @@ async def test_up_from_its_ready_line_to_ctrl_c(tmp_path: Path) -> None:
             code = await cluster.process.wait()
         assert code == 0, "".join(cluster.said)[-2_000:]
         assert len(below) >= 7 and not [command for pid, command in below.items() if alive(pid)]
+
+
+async def test_start_is_quiet_and_commands_find_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # With the default state folder, commands choose this cluster even if the developer runs another one.
+    monkeypatch.chdir(tmp_path)
+    segue = [sys.executable, "-m", "cli"]
+    async with up(tmp_path / ".segue", "--port", "0") as cluster:
+        shown = "".join(cluster.said)
+        assert " info " not in shown and ".segue/logs" in shown
+        router = re.search(r"router +(\S+) \(gRPC\)", shown)
+        assert router and f"listen={router[1]}" in (tmp_path / ".segue/logs/router.log").read_text()
+
+        turns = ["Tell me about the sea. " * 10, "And the sky?", "too long " * 50_000, "Go on.", "/new", "Hello."]
+        (tmp_path / "turns").write_text("\n".join(turns))
+        chat = await finished(["bash", "-c", '"$@" chat --max-tokens 8 < turns', "-", *segue], 60)
+        status = re.findall(r"\[worker-\d · tier \w+ · (\d+) cached, (\d+) computed · TTFT \d+ ms\]", chat.stderr)
+        assert chat.code == 0 and chat.stdout.strip() and len(status) == 4, chat.output
+        first, second, after_failure, after_reset = (int(cached) + int(computed) for cached, computed in status)
+        assert after_reset < first < second < after_failure
+        assert chat.stderr.count("[failed: ") == 1
+
+        for command in (["top", "--once"], ["cache", "verify"], ["decisions", "list"]):
+            result = await finished([*segue, *command], 60)
+            assert result.code == 0, result.output
 
 
 async def _answers(http: httpx.AsyncClient, base_url: str) -> bool:

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from cli.embedded.children import Child, ChildFailedError, ChildSpec, State, Supervisor
-from cli.embedded.console import PrefixedConsole
 from cli.embedded.ports import NoFreePortError, free_ports
 
 ROOT = Path(__file__).parents[2]
@@ -261,14 +260,3 @@ def test_ports_are_distinct_and_free_with_their_offsets() -> None:
     assert not {p + o for p in ports for o in (0, 10_000)} & set(others)
     with pytest.raises(NoFreePortError):
         free_ports(30_000)
-
-
-def test_console_prefixes_and_colours(capsys: pytest.CaptureFixture[str]) -> None:
-    plain, coloured = PrefixedConsole(sys.stdout), PrefixedConsole(sys.stdout, colour=True)
-    plain("router", "up")
-    coloured("a", "one")
-    coloured("b", "two")
-    coloured("a", "three")
-    lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "router     | up"
-    assert lines[1].split("m")[0] == lines[3].split("m")[0] != lines[2].split("m")[0]

@@ -1,0 +1,48 @@
+"""Write the output of a local cluster's processes to log files, and show the important lines on the terminal."""
+
+from __future__ import annotations
+
+import logging
+import re
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+
+from rich.console import Console
+from rich.text import Text
+
+_MAX_FILE_BYTES = 32 << 20
+# A warning or error of a Segue service in either log format, or a notice from the process supervisor.
+_WARNING = re.compile(r'[\d:.]+ (warning|error) |\{"time": "[^"]+", "level": "(warning|error)"|supervisor: ')
+
+
+class ClusterLogs:
+    """A `children.Sink` that keeps one rotating file per process, named `<process>.log`.
+
+    Args:
+        folder: Where the files go. It is created with the first line.
+        console: Receives warnings and errors.
+        verbose: Send every line to the console.
+    """
+
+    def __init__(self, folder: Path, console: Console, *, verbose: bool) -> None:
+        self.folder = folder
+        self._console = console
+        self._verbose = verbose
+        self._files: dict[str, RotatingFileHandler] = {}
+
+    def __call__(self, process: str, line: str) -> None:
+        if process not in self._files:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            self._files[process] = RotatingFileHandler(
+                self.folder / f"{process}.log", maxBytes=_MAX_FILE_BYTES, backupCount=1, encoding="utf-8"
+            )
+        self._files[process].handle(logging.makeLogRecord({"msg": line}))
+        warning = _WARNING.match(line)
+        if warning or self._verbose:
+            prefix = (f"{process:<10} | ", "yellow" if warning else "cyan")
+            self._console.print(Text.assemble(prefix, line), soft_wrap=True)
+
+    def close(self) -> None:
+        """Close the files."""
+        for file in self._files.values():
+            file.close()
