@@ -24,7 +24,7 @@ from aetcd.rpc import rpc_pb2_grpc
 from cli.demo.facts import describe
 from cli.embedded.children import Child, Supervisor
 from cli.embedded.etcd import EtcdServer
-from cli.embedded.seaweed import SeaweedServer
+from cli.embedded.minio import MinioServer
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from prove import endpoint_map
 from prove.checks import Checks
@@ -69,7 +69,7 @@ class Rig:
 
     async def start(self) -> None:
         """etcd, the catalog (which wants a bucket), and the first backup."""
-        store = SeaweedServer.in_dir(self._scratch / "s3")
+        store = MinioServer.in_dir(self._scratch / "s3")
         self._etcd = await self._supervisor.start(self._server.spec())
         await self._supervisor.start(store.spec())
         settings = {"etcd_endpoint": self._server.endpoint, "lease_ttl_s": f"{_TTL_S}", **s3_settings(store)}

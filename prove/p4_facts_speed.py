@@ -23,7 +23,7 @@ import httpx
 
 from cli.embedded.children import Child, Supervisor
 from cli.embedded.etcd import EtcdServer
-from cli.embedded.seaweed import SeaweedServer
+from cli.embedded.minio import MinioServer
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from prove.checks import Checks
 from prove.processes import resident_bytes
@@ -88,7 +88,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     async with AsyncExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-facts-")))
         supervisor = await stack.enter_async_context(Supervisor())
-        etcd, store = EtcdServer.in_dir(scratch / "etcd"), SeaweedServer.in_dir(scratch / "s3")
+        etcd, store = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
         await asyncio.gather(supervisor.start(etcd.spec()), supervisor.start(store.spec()))
         host, _, port = etcd.endpoint.rpartition(":")
         link = await stack.enter_async_context(FaultProxy(host, int(port)))

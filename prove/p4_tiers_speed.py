@@ -25,7 +25,7 @@ from minio import Minio
 from pydantic import JsonValue
 
 from cli.embedded.children import Supervisor
-from cli.embedded.seaweed import SeaweedServer
+from cli.embedded.minio import MinioServer
 from libs.chunks.local import LocalDirectory
 from libs.chunks.object_store import Bucket, ObjectStore
 from libs.continuation.keys import ObjectKey
@@ -79,7 +79,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
         if stage is not None:
             server = stage.cluster.s3_server
         else:
-            server = SeaweedServer.in_dir(scratch / "s3")
+            server = MinioServer.in_dir(scratch / "s3")
             await (await stack.enter_async_context(Supervisor())).start(server.spec())
         await asyncio.to_thread(_gets, server, size_of, rounds, found)
         await asyncio.to_thread(_tiers, server, scratch / "ours", found)
@@ -93,7 +93,7 @@ def _key(number: int) -> ObjectKey:
     return ObjectKey("ab" * 32, "cd" * 16, f"{number:064x}", "full-kv1-d64-float32", f"{number:064x}")
 
 
-def _gets(server: SeaweedServer, size: int, rounds: int, found: Found) -> None:
+def _gets(server: MinioServer, size: int, rounds: int, found: Found) -> None:
     """One object, read by both in turns."""
     body = memoryview(os.urandom(size))
     store = ObjectStore(
@@ -134,7 +134,7 @@ def _raw_get(client: Minio, bucket: str, key: str, size: int, threads: ThreadPoo
     list(threads.map(one, range(0, size, _RANGE)))
 
 
-def _tiers(server: SeaweedServer, folder: Path, found: Found) -> None:
+def _tiers(server: MinioServer, folder: Path, found: Found) -> None:
     """As many objects of the size that the other bench uses, stored and loaded by both of our tiers."""
     bodies = [memoryview(os.urandom(_KIB << 10)) for _ in range(_KEYS)]
     mb = _KEYS * (_KIB << 10) / 1e6
@@ -159,7 +159,7 @@ def _tiers(server: SeaweedServer, folder: Path, found: Found) -> None:
         store.close()
 
 
-async def _others(server: SeaweedServer, folder: Path, found: Found) -> None:
+async def _others(server: MinioServer, folder: Path, found: Found) -> None:
     """`lmcache bench l2` over a folder and over the S3 server."""
     if not PEER.exists():
         found.unsupported.append("lmcache is not installed: `make peers`")

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from cli.embedded.children import ChildSpec, Supervisor
 from cli.embedded.etcd import EtcdServer
+from cli.embedded.minio import MinioServer
 from cli.embedded.ports import free_ports
-from cli.embedded.seaweed import SeaweedServer
 from prove.stage import Stage
 
 _READY_S = 300.0
@@ -25,7 +25,7 @@ class Stores:
     """What a worker has to be told of them. `supervisor` keeps whatever else is started beside them."""
 
     catalog: str
-    server: SeaweedServer
+    server: MinioServer
     supervisor: Supervisor
 
     @property
@@ -34,7 +34,7 @@ class Stores:
         return s3_settings(self.server)
 
 
-def s3_settings(server: SeaweedServer) -> dict[str, str]:
+def s3_settings(server: MinioServer) -> dict[str, str]:
     """A service's settings for the bucket."""
     return {
         "s3_endpoint": server.url,
@@ -53,7 +53,7 @@ async def stores(stage: Stage | None, scratch: Path) -> AsyncIterator[Stores]:
             server = stage.cluster.s3_server
         else:
             own = EtcdServer.in_dir(scratch / "etcd")
-            server = SeaweedServer.in_dir(scratch / "s3")
+            server = MinioServer.in_dir(scratch / "s3")
             await asyncio.gather(supervisor.start(own.spec()), supervisor.start(server.spec()))
             etcd = own.endpoint
         settings = {"etcd_endpoint": etcd, "etcd_prefix": f"prove-{secrets.token_hex(6)}/", **s3_settings(server)}

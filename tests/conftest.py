@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from xdist.remote import Producer
 
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
     from tests.fixtures.lanes import Lanes
     from tests.fixtures.servers import BackgroundSupervisor
 
@@ -73,11 +73,11 @@ def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pyte
 
 
 @pytest.fixture(scope="session")
-def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> SeaweedServer:
+def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> MinioServer:
     """A running S3 server: `.endpoint` is host:port (plain HTTP), `.access_key`, `.secret_key`, `.bucket` exists."""
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
-    server = SeaweedServer.in_dir(tmp_path_factory.mktemp("s3"))
+    server = MinioServer.in_dir(tmp_path_factory.mktemp("s3"))
     background_servers.start(server.spec())
     return server
 

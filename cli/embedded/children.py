@@ -56,8 +56,6 @@ class ChildSpec:
     probe_every: float = 0.05
     stop_within: float = 10.0
     """From SIGTERM to SIGKILL."""
-    leftovers: tuple[Path, ...] = ()
-    """Files the program leaves in places that are not ours; removed whenever a process of it has ended."""
     restart: bool = True
     backoff: float = 0.5
     """Pause before the first restart; doubles up to `backoff_limit`, starts anew after `steady_after` s alive."""
@@ -198,9 +196,6 @@ class Child:
             self.kill(signal.SIGKILL)
             await asyncio.wait({pump}, timeout=1.0)
             pump.cancel()
-        for path in self.spec.leftovers:
-            with suppress(OSError):
-                path.unlink(missing_ok=True)
         self.pid = None
 
     async def _become_ready(self) -> None:

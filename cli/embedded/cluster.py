@@ -29,11 +29,12 @@ from typing import IO
 
 import grpc.aio
 
+from cli.embedded.binaries import ensure
 from cli.embedded.children import Child, ChildFailedError, ChildSpec, Sink, Supervisor
-from cli.embedded.etcd import EtcdServer
+from cli.embedded.etcd import ETCD, EtcdServer
+from cli.embedded.minio import MINIO, MinioServer
 from cli.embedded.models import default_cache, prepare, served_name
 from cli.embedded.ports import free_ports
-from cli.embedded.seaweed import SeaweedServer
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 
 Progress = Callable[[str, float], None]
@@ -135,7 +136,7 @@ class Cluster:
         self._routers = [_ServicePorts(*ports[4 + 2 * number :][:2]) for number in range(spec.routers)]
         self.etcd: Child
         self.s3: Child
-        self.s3_server: SeaweedServer
+        self.s3_server: MinioServer
         self.catalog: Child
         self.routers: list[Child] = []
         self.ingress: Child
@@ -183,9 +184,11 @@ class Cluster:
     async def start(self) -> None:
         """Stores and models first, then the services in the order of their needs. Raises ChildFailedError and kin."""
         spec = self.spec
+        for program in (ETCD, MINIO):
+            await ensure(program, self._progress)
         self._progress("starting etcd and the object store", 0.0)
         etcd = EtcdServer.in_dir(spec.state / "etcd")
-        self.s3_server = SeaweedServer.in_dir(spec.state / "s3")
+        self.s3_server = MinioServer.in_dir(spec.state / "s3")
         async with asyncio.TaskGroup() as tasks:
             starting = [
                 tasks.create_task(self._supervisor.start(server.spec(restart=spec.restart)))

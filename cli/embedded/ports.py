@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import random
 import socket
-from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import suppress
 
 LOWEST_PORT = 2_000
 EPHEMERAL_START = 16_000
@@ -22,40 +21,27 @@ _drawn: set[int] = set()
 
 
 class NoFreePortError(RuntimeError):
-    """No run of free loopback ports was found; `wanted` says what for."""
+    """Fewer than `wanted` free loopback ports were found."""
 
-    def __init__(self, wanted: int, offsets: Sequence[int]) -> None:
+    def __init__(self, wanted: int) -> None:
         self.wanted = wanted
         super().__init__(
-            f"no {wanted} free loopback ports (with offsets {list(offsets)}) between {LOWEST_PORT} and "
-            f"{EPHEMERAL_START - 1}: stop other servers on this machine"
+            f"no {wanted} free loopback ports between {LOWEST_PORT} and {EPHEMERAL_START - 1}: "
+            "stop other servers on this machine"
         )
 
 
-def free_ports(count: int, *, offsets: Sequence[int] = (0,)) -> list[int]:
-    """`count` distinct TCP ports p such that p + o is free on 127.0.0.1 for every o in `offsets`.
-
-    SeaweedFS needs `offsets=(0, 10_000)`: each of its components serves gRPC at its port + 10,000.
-    Raises NoFreePortError.
-    """
-    highest = EPHEMERAL_START - 1 - max(offsets)
+def free_ports(count: int) -> list[int]:
+    """Return `count` distinct TCP ports that are free on 127.0.0.1. Raises NoFreePortError."""
     found: list[int] = []
-    # Every probe socket stays bound until all are found, so no number is drawn twice.
-    with ExitStack() as held:
-        for _ in range(_ATTEMPTS):
-            if len(found) == count:
-                return found
-            port = random.randint(LOWEST_PORT, highest)  # noqa: S311 - spread, not secrecy
-            if not _drawn.isdisjoint(port + offset for offset in offsets):
-                continue
-            with ExitStack() as probe:
-                try:
-                    for offset in offsets:
-                        listener = probe.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
-                        listener.bind(("127.0.0.1", port + offset))
-                except OSError:
-                    continue
-                held.enter_context(probe.pop_all())
+    for _ in range(_ATTEMPTS):
+        if len(found) == count:
+            return found
+        port = random.randrange(LOWEST_PORT, EPHEMERAL_START)  # noqa: S311 - spread, not secrecy
+        if port in _drawn:
+            continue
+        with suppress(OSError), socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
             found.append(port)
-            _drawn.update(port + offset for offset in offsets)
-    raise NoFreePortError(count, offsets)
+            _drawn.add(port)
+    raise NoFreePortError(count)

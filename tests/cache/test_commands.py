@@ -21,7 +21,7 @@ from tests.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 class Shell:
     """Runs the command against one bed."""
 
-    def __init__(self, world: Bed, s3: SeaweedServer) -> None:
+    def __init__(self, world: Bed, s3: MinioServer) -> None:
         self.world = world
         self.env = {
             **os.environ,
@@ -64,7 +64,7 @@ class Shell:
 
 
 @pytest.fixture
-async def world(etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str) -> AsyncIterator[Bed]:
+async def world(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[Bed]:
     async with bed(etcd_server, s3_server, prefix) as found:
         async for newest in found.catalog.stub.WatchEndpoints(pb.WatchEndpointsRequest()):
             if newest.endpoints:
@@ -73,7 +73,7 @@ async def world(etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str) 
 
 
 @pytest.fixture
-def segue(world: Bed, s3_server: SeaweedServer) -> Shell:
+def segue(world: Bed, s3_server: MinioServer) -> Shell:
     return Shell(world, s3_server)
 
 

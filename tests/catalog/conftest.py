@@ -15,7 +15,7 @@ from tests.catalog.rig import Bucket, Rig, hex_id, running, settings
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 @pytest.fixture
@@ -25,11 +25,11 @@ def prefix() -> str:
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str) -> AsyncIterator[Rig]:
+async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[Rig]:
     async with running(settings(etcd_server.endpoint, s3_server, prefix, lease_ttl_s=2)) as rig:
         yield rig
 
 
 @pytest.fixture
-def bucket(s3_server: SeaweedServer) -> Bucket:
+def bucket(s3_server: MinioServer) -> Bucket:
     return Bucket(s3_server)

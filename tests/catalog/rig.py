@@ -16,7 +16,7 @@ from blake3 import blake3
 from minio import Minio
 from prometheus_client import CollectorRegistry
 
-from cli.embedded.seaweed import SeaweedServer
+from cli.embedded.minio import MinioServer
 from libs.continuation.chain import Node, chunks_after, root, tails_after
 from libs.continuation.hashing import pack_tokens
 from libs.continuation.keys import ObjectKey
@@ -135,7 +135,7 @@ class Tenant:
 class Bucket:
     """The S3 server's bucket, as a worker sees it."""
 
-    server: SeaweedServer
+    server: MinioServer
     client: Minio = field(init=False)
 
     def __post_init__(self) -> None:
@@ -182,7 +182,7 @@ class Rig:
         return self.registry.get_sample_value(name, labels) or 0.0
 
 
-def settings(etcd: str, s3: SeaweedServer, prefix: str, **changes: Any) -> CatalogSettings:
+def settings(etcd: str, s3: MinioServer, prefix: str, **changes: Any) -> CatalogSettings:
     facts: dict[str, Any] = {
         "etcd_endpoint": etcd,
         "etcd_prefix": prefix,

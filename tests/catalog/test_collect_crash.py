@@ -24,7 +24,7 @@ from tests.catalog.rig import FULL, Rig, Tenant, hex_id, model, registration, ru
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 DAY_MS, HOUR_MS = 86_400_000, 3_600_000
 TOKENS = [i // 256 for i in range(3 * 256)] + [5] * 40
@@ -74,7 +74,7 @@ class Bed:
 
 
 @asynccontextmanager
-async def bed(etcd: EtcdServer, s3: SeaweedServer, prefix: str, **changes: Any) -> AsyncIterator[Bed]:
+async def bed(etcd: EtcdServer, s3: MinioServer, prefix: str, **changes: Any) -> AsyncIterator[Bed]:
     bucket = f"test-{hex_id(6)}"
     wanted = settings(etcd.endpoint, s3, prefix, s3_bucket=bucket, **changes)
     client = Minio(s3.endpoint, s3.access_key, s3.secret_key, secure=False, region="us-east-1")
@@ -97,7 +97,7 @@ async def order(process: asyncio.subprocess.Process, **what: Any) -> dict[str, i
 
 @asynccontextmanager
 async def collecting(
-    world: Bed, etcd: EtcdServer, s3: SeaweedServer, prefix: str
+    world: Bed, etcd: EtcdServer, s3: MinioServer, prefix: str
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process that collects and dies as it is ordered."""
     facts = {
@@ -125,7 +125,7 @@ async def collecting(
 
 
 async def test_killed_after_every_step_it_leaves_nothing_false_and_the_next_run_ends_it(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         gone = await world.publish(TOKENS, "node-x")
@@ -169,7 +169,7 @@ async def free_lock(world: Bed) -> None:
 
 
 async def test_a_dry_run_over_the_wire_reports_what_the_run_then_does(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         chunks = await world.publish(TOKENS)
@@ -197,7 +197,7 @@ async def test_a_dry_run_over_the_wire_reports_what_the_run_then_does(
         assert world.catalog.metric("segue_catalog_collected_total", reason="unnamed") == 2
 
 
-async def test_a_purge_over_the_wire(etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str) -> None:
+async def test_a_purge_over_the_wire(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         chunks = await world.publish(TOKENS, "node-x")
         last = pb.PurgeResponse()
@@ -211,7 +211,7 @@ async def test_a_purge_over_the_wire(etcd_server: EtcdServer, s3_server: Seaweed
 
 
 async def test_look_ups_are_answered_while_many_facts_are_marked(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     """Ten thousand chunks and more: marking goes on beside the loop, over one snapshot in many pages."""
     async with bed(etcd_server, s3_server, prefix) as world:

@@ -20,13 +20,13 @@ from tests.catalog.rig import code, registration, running, settings
 from tests.catalog.test_outage import retried
 
 if TYPE_CHECKING:
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 PROCESSES = 50
 
 
 async def test_epochs_grow_over_everything_that_can_happen_to_etcd(
-    tmp_path: Path, s3_server: SeaweedServer, prefix: str
+    tmp_path: Path, s3_server: MinioServer, prefix: str
 ) -> None:
     server = EtcdServer.in_dir(tmp_path / "etcd")
     backup = tmp_path / "backup"
@@ -80,7 +80,7 @@ async def test_epochs_grow_over_everything_that_can_happen_to_etcd(
 
 
 async def test_the_clock_carries_a_new_process_past_what_a_backup_forgot(
-    tmp_path: Path, s3_server: SeaweedServer, prefix: str
+    tmp_path: Path, s3_server: MinioServer, prefix: str
 ) -> None:
     """No process attaches again in between: only the clock is left to know better."""
     server = EtcdServer.in_dir(tmp_path / "etcd")

@@ -19,7 +19,7 @@ from tests.fixtures.fault_proxy import FaultProxy
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 WITHIN_S = 25.0
 TOKENS = [1] * 256
@@ -27,7 +27,7 @@ TOKENS = [1] * 256
 
 @pytest.fixture
 async def proxied(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> AsyncIterator[tuple[Rig, FaultProxy]]:
     """A catalog whose link to etcd can be broken."""
     async with FaultProxy("127.0.0.1", etcd_server.client_port) as proxy:
@@ -158,7 +158,7 @@ async def test_demands_set_while_the_link_is_cut_arrive_after_it(proxied: tuple[
         assert code(failure) is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_catalog_that_never_saw_etcd_refuses_watchers(s3_server: SeaweedServer, prefix: str) -> None:
+async def test_a_catalog_that_never_saw_etcd_refuses_watchers(s3_server: MinioServer, prefix: str) -> None:
     async with FaultProxy("127.0.0.1", 1) as proxy:
         proxy.refuse = True
         async with running(settings(proxy.address, s3_server, prefix, etcd_timeout_s=0.3)) as rig:
@@ -168,7 +168,7 @@ async def test_a_catalog_that_never_saw_etcd_refuses_watchers(s3_server: Seaweed
             assert proxy.address in (failure.value.details() or "")
 
 
-async def test_workers_and_maps_over_kill_9_of_etcd(tmp_path: Path, s3_server: SeaweedServer, prefix: str) -> None:
+async def test_workers_and_maps_over_kill_9_of_etcd(tmp_path: Path, s3_server: MinioServer, prefix: str) -> None:
     """Epochs grow, processes attach again under theirs, both replicas' maps end up equal to the truth."""
     async with own_etcd(tmp_path / "etcd") as (server, child):
         if not server.safe_to_kill:
@@ -213,7 +213,7 @@ async def retried(call: Any) -> Any:
 
 
 async def test_the_object_store_away_is_unavailable_not_undurable(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, bucket: Bucket
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, bucket: Bucket
 ) -> None:
     """A publisher that were told `not durable` would drop a chunk whose bytes are there."""
     async with FaultProxy("127.0.0.1", s3_server.s3_port) as proxy:
@@ -241,7 +241,7 @@ async def test_the_object_store_away_is_unavailable_not_undurable(
 
 
 async def test_a_wrong_secret_is_a_broken_catalog_not_a_missing_object(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, bucket: Bucket
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, bucket: Bucket
 ) -> None:
     async with running(settings(etcd_server.endpoint, s3_server, prefix, s3_secret_key="wrong")) as catalog:
         served = model()

@@ -15,7 +15,7 @@ from tests.catalog.rig import Bucket, Rig, Tenant, code, hex_id, model, registra
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 TOKENS = [i // 256 for i in range(3 * 256)] + [5] * 40
 DAY_MS = 86_400_000
@@ -138,7 +138,7 @@ async def test_pins_are_kept_once_listed_and_taken_away(catalog: Rig, tenant: Te
 
 
 async def test_uses_are_written_once_a_day_and_counted_by_day(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     now = [20_000 * DAY_MS]
     async with running(settings(etcd_server.endpoint, s3_server, prefix), now_ms=lambda: now[0]) as catalog:
@@ -158,7 +158,7 @@ async def test_uses_are_written_once_a_day_and_counted_by_day(
 
 
 async def test_another_replica_that_noted_the_use_makes_no_second_write(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     wanted = settings(etcd_server.endpoint, s3_server, prefix)
     async with running(wanted) as one, running(wanted) as other:
@@ -239,7 +239,7 @@ async def test_a_pin_never_outlives_its_chunk(catalog: Rig, tenant: Tenant, chai
 
 
 async def test_every_watch_ends_when_the_catalog_stops(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with running(settings(etcd_server.endpoint, s3_server, prefix)) as catalog:
         maps = aiter(catalog.stub.WatchDemands(pb.WatchDemandsRequest(node="n")))

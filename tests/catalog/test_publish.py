@@ -15,7 +15,7 @@ from tests.catalog.rig import FULL, WINDOWED, Bucket, Rig, Tenant, code, hex_id,
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 TOKENS = [i // 256 for i in range(3 * 256)] + [5] * 40
 
@@ -165,7 +165,7 @@ async def test_windowed_groups_may_follow_but_never_come_first(catalog: Rig, ten
 
 
 async def test_concurrent_publishers_through_two_replicas_agree(
-    catalog: Rig, tenant: Tenant, bucket: Bucket, etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    catalog: Rig, tenant: Tenant, bucket: Bucket, etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     bodies = [b"%d " % i for i in range(6)]
     chains = [tenant.chain(TOKENS, tail=True, body=body) for body in bodies]

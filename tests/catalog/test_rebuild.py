@@ -18,7 +18,7 @@ from tests.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 async def rebuild(world: Bed, fingerprint: str = "", dry: bool = False) -> tuple[pb.RebuildResponse, dict[str, str]]:
@@ -38,7 +38,7 @@ async def forget_chunks(world: Bed) -> None:
 
 
 async def test_every_fact_comes_back_and_again_changes_nothing(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         await world.publish(TOKENS)
@@ -59,7 +59,7 @@ async def test_every_fact_comes_back_and_again_changes_nothing(
 
 
 async def test_what_must_not_be_used_is_reported_and_left_out(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         good = await world.publish(OTHER_TOKENS)
@@ -104,7 +104,7 @@ async def test_what_must_not_be_used_is_reported_and_left_out(
 
 
 async def test_what_collection_condemned_stays_condemned(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         chunks = await world.publish(OTHER_TOKENS)
@@ -119,7 +119,7 @@ async def test_what_collection_condemned_stays_condemned(
 
 @pytest.mark.parametrize("known", [True, False])
 async def test_an_unknown_model_is_reported(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, known: bool
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, known: bool
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         chunks = await world.publish(OTHER_TOKENS)

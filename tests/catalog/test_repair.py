@@ -19,11 +19,11 @@ from tests.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed, col
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 @pytest.fixture
-async def world(etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str) -> AsyncIterator[Bed]:
+async def world(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[Bed]:
     async with bed(etcd_server, s3_server, prefix) as found:
         async for _ in found.catalog.stub.CollectGarbage(pb.CollectGarbageRequest()):
             pass  # marks the bucket
@@ -140,7 +140,7 @@ async def test_a_store_that_fails_or_comes_back_is_no_loss(world: Bed, monkeypat
 
 
 async def test_killed_at_any_removal_what_stays_is_whole_chains(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, world: Bed
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, world: Bed
 ) -> None:
     """Sixty-eight chunks go in five transactions: killed before any, after the first, after the third."""
     chunks = await world.publish([i // 256 for i in range(70 * 256)])

@@ -16,12 +16,12 @@ from tests.catalog.guarded_etcd import guarded_etcd
 from tests.catalog.rig import Bucket, Tenant, code, model, registration, running, settings
 
 if TYPE_CHECKING:
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 TOKENS = [i // 256 for i in range(3 * 256)] + [5] * 40
 
 
-def guarded_settings(endpoint: str, folder: Path, s3: SeaweedServer, user: str = "segue") -> CatalogSettings:
+def guarded_settings(endpoint: str, folder: Path, s3: MinioServer, user: str = "segue") -> CatalogSettings:
     return settings(
         endpoint,
         s3,
@@ -36,7 +36,7 @@ def guarded_settings(endpoint: str, folder: Path, s3: SeaweedServer, user: str =
 
 
 async def test_two_replicas_over_tls_and_a_login_with_rights_on_the_prefix_alone(
-    tmp_path: Path, s3_server: SeaweedServer, bucket: Bucket
+    tmp_path: Path, s3_server: MinioServer, bucket: Bucket
 ) -> None:
     async with guarded_etcd(tmp_path) as (endpoint, _):
         wanted = guarded_settings(endpoint, tmp_path, s3_server)
@@ -95,7 +95,7 @@ async def collected(stub: object) -> str:
     return "unfinished"
 
 
-async def test_a_login_without_rights_is_a_broken_catalog(tmp_path: Path, s3_server: SeaweedServer) -> None:
+async def test_a_login_without_rights_is_a_broken_catalog(tmp_path: Path, s3_server: MinioServer) -> None:
     async with (
         guarded_etcd(tmp_path, prefix="elsewhere/") as (endpoint, _),
         running(guarded_settings(endpoint, tmp_path, s3_server)) as catalog,

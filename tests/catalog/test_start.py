@@ -24,7 +24,7 @@ from tests.catalog.rig import hex_id, registration
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 WITHIN_S = 30.0
 
@@ -37,7 +37,7 @@ class Process:
         self.lines: list[str] = []
 
     @classmethod
-    async def start(cls, etcd: str, s3: SeaweedServer, **variables: str) -> Process:
+    async def start(cls, etcd: str, s3: MinioServer, **variables: str) -> Process:
         given = {
             "ETCD_ENDPOINT": etcd,
             "ETCD_PREFIX": f"test-{hex_id(8)}/",
@@ -85,7 +85,7 @@ class Process:
 
 
 async def test_it_serves_health_reflection_and_calls_and_ends_in_order(
-    etcd_server: EtcdServer, s3_server: SeaweedServer
+    etcd_server: EtcdServer, s3_server: MinioServer
 ) -> None:
     async with await Process.start(etcd_server.endpoint, s3_server) as catalog:
         target = (await catalog.line(r'"listen": ?"([^"]+)"'))[1]
@@ -113,7 +113,7 @@ async def test_it_serves_health_reflection_and_calls_and_ends_in_order(
         assert time.monotonic() - began < 5
 
 
-async def test_without_etcd_it_ends_and_names_the_endpoint(s3_server: SeaweedServer) -> None:
+async def test_without_etcd_it_ends_and_names_the_endpoint(s3_server: MinioServer) -> None:
     (port,) = free_ports(1)
     async with await Process.start(f"127.0.0.1:{port}", s3_server, STARTUP_WAIT_S="0.5") as catalog:
         status, output = await catalog.end()
@@ -132,7 +132,7 @@ async def test_without_etcd_it_ends_and_names_the_endpoint(s3_server: SeaweedSer
     ],
 )
 async def test_a_start_that_cannot_succeed_says_why(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, variables: dict[str, str], said: str
+    etcd_server: EtcdServer, s3_server: MinioServer, variables: dict[str, str], said: str
 ) -> None:
     async with await Process.start(etcd_server.endpoint, s3_server, **variables) as catalog:
         status, output = await catalog.end()
@@ -140,7 +140,7 @@ async def test_a_start_that_cannot_succeed_says_why(
     assert "Traceback" not in output and s3_server.secret_key not in output
 
 
-async def test_a_missing_bucket_is_created_where_allowed(etcd_server: EtcdServer, s3_server: SeaweedServer) -> None:
+async def test_a_missing_bucket_is_created_where_allowed(etcd_server: EtcdServer, s3_server: MinioServer) -> None:
     async with await Process.start(etcd_server.endpoint, s3_server, S3_BUCKET=f"made-{hex_id(4)}") as catalog:
         await catalog.line('"listen"')
 

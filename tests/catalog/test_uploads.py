@@ -16,7 +16,7 @@ from tests.catalog.test_collect_crash import HOUR_MS, OTHER_TOKENS, Bed, bed
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 async def begin(world: Bed, key: str) -> str:
@@ -39,7 +39,7 @@ async def collected(world: Bed, dry: bool = False) -> tuple[list[pb.Collected], 
 
 
 async def test_an_old_upload_is_given_up_and_a_young_one_left(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         chunks = world.chain(OTHER_TOKENS)
@@ -64,7 +64,7 @@ async def test_an_old_upload_is_given_up_and_a_young_one_left(
 
 
 async def test_a_store_that_hides_uploads_does_not_stop_a_collection(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, monkeypatch: pytest.MonkeyPatch
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with bed(etcd_server, s3_server, prefix) as world:
         await begin(world, world.chain(OTHER_TOKENS)[0].receipts[0].key)
@@ -78,7 +78,7 @@ async def test_a_store_that_hides_uploads_does_not_stop_a_collection(
 
 
 async def test_a_page_of_the_listing_is_not_its_end(catalog: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Markers as S3 has them: behind this key, and behind this upload of it. (SeaweedFS takes the key for a filter.)"""
+    """Markers as S3 has them: behind this key, and behind this upload of it."""
     begun = sorted((f"v1/key-{i // 2}", f"upload-{i}") for i in range(11))
 
     def page(_bucket: str, *, prefix: str, key_marker: str, upload_id_marker: str, max_uploads: int) -> SimpleNamespace:

@@ -18,7 +18,7 @@ from tests.catalog.rig import Rig, code, endpoint, model, registration, running,
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 WITHIN_S = 20.0
 
@@ -171,7 +171,7 @@ async def test_every_watcher_of_a_replica_sees_the_newest_map_over_one_etcd_watc
 
 
 async def test_two_replicas_serve_one_truth(
-    etcd_server: EtcdServer, s3_server: SeaweedServer, prefix: str, catalog: Rig
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, catalog: Rig
 ) -> None:
     async with running(settings(etcd_server.endpoint, s3_server, prefix, lease_ttl_s=2)) as other:
         done = await catalog.stub.Register(registration("w"))

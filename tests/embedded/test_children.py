@@ -252,11 +252,9 @@ def test_a_child_without_the_parent_death_signal_would_be_seen() -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def test_ports_are_distinct_and_free_with_their_offsets() -> None:
-    ports = free_ports(20, offsets=(0, 10_000))
-    assert len({p + o for p in ports for o in (0, 10_000)}) == 40
-    assert all(port >= 2_000 and port + 10_000 < 16_000 for port in ports)
-    others = free_ports(500)
-    assert not {p + o for p in ports for o in (0, 10_000)} & set(others)
+def test_ports_are_distinct_across_calls() -> None:
+    ports = free_ports(20) + free_ports(500)
+    assert len(set(ports)) == 520
+    assert all(2_000 <= port < 16_000 for port in ports)
     with pytest.raises(NoFreePortError):
         free_ports(30_000)

@@ -24,7 +24,7 @@ from tests.router.rig import FAST, eventually, ingress_to, leave
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 pytest.importorskip("aetcd", reason="needs the catalog's extra")
 
@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class CatalogProcess:
-    def __init__(self, etcd: EtcdServer, s3: SeaweedServer, port: int) -> None:
+    def __init__(self, etcd: EtcdServer, s3: MinioServer, port: int) -> None:
         self.address = f"127.0.0.1:{port}"
         given = {
             "listen": self.address, "etcd_endpoint": etcd.endpoint, "etcd_prefix": f"router-{port}/",
@@ -66,7 +66,7 @@ async def registered(stub: Any, endpoint: catalog_pb2.Endpoint, epoch: int = 0) 
                 return answer
 
 
-async def test_a_catalog_killed_and_back(etcd_server: EtcdServer, s3_server: SeaweedServer) -> None:
+async def test_a_catalog_killed_and_back(etcd_server: EtcdServer, s3_server: MinioServer) -> None:
     from cli.embedded.ports import free_ports
 
     catalog = CatalogProcess(etcd_server, s3_server, free_ports(1)[0])

@@ -24,7 +24,7 @@ from cli.embedded.ports import free_ports
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 @dataclass
@@ -102,7 +102,7 @@ def listening(settings: dict[str, str]) -> dict[str, str]:
 
 
 @pytest.fixture(scope="session")
-def s3_settings(s3_server: SeaweedServer) -> dict[str, str]:
+def s3_settings(s3_server: MinioServer) -> dict[str, str]:
     return {
         "s3_endpoint": s3_server.url,
         "s3_bucket": s3_server.bucket,

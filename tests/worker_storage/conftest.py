@@ -17,16 +17,16 @@ from tests.worker_storage.rig import Model
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
-    from cli.embedded.seaweed import SeaweedServer
+    from cli.embedded.minio import MinioServer
 
 
 @pytest.fixture
-def bucket(s3_server: SeaweedServer) -> Bucket:
+def bucket(s3_server: MinioServer) -> Bucket:
     return Bucket(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: SeaweedServer) -> AsyncIterator[Rig]:
+async def catalog(etcd_server: EtcdServer, s3_server: MinioServer) -> AsyncIterator[Rig]:
     async with running(settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")) as rig:
         yield rig
 

@@ -1,0 +1,61 @@
+"""Install one conda package atomically. `binaries.ensure` runs this file as a child process.
+
+Usage: conda_install.py CHANNEL PACKAGE PROGRAM PREFIX
+
+The package is unpacked beside PREFIX and renamed into place, so an interrupted installation is never mistaken for
+a complete one. A file lock, which the kernel releases when its holder dies, serializes installers of one prefix.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import rattler
+
+
+def install(channel: str, package: str, program: str, prefix: Path) -> None:
+    """Install `package` and its dependencies into `prefix`, unless `prefix/bin/program` already exists.
+
+    Raises:
+        OSError: If the folder cannot be written or the package lacks the program.
+        Exception: Download and solver errors from py-rattler, which have no common base class.
+    """
+    prefix.parent.mkdir(parents=True, exist_ok=True)
+    with prefix.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if os.access(prefix / "bin" / program, os.X_OK):
+            return
+        staging = prefix.with_suffix(".partial")
+        for leftover in (staging, prefix):
+            shutil.rmtree(leftover, ignore_errors=True)
+        try:
+            asyncio.run(_download(channel, package, staging, prefix))
+            if not (staging / "env" / "bin" / program).is_file():
+                raise FileNotFoundError(f"the package has no bin/{program}")
+            (staging / "env").rename(prefix)
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+
+
+async def _download(channel: str, package: str, staging: Path, prefix: Path) -> None:
+    records = await rattler.solve(
+        [channel],
+        [package],
+        gateway=rattler.Gateway(cache_dir=prefix.parent / "repodata"),
+        virtual_packages=rattler.VirtualPackage.detect(),
+    )
+    await rattler.install(
+        records, staging / "env", cache_dir=staging / "packages", alternative_target_prefix=prefix, show_progress=False
+    )
+
+
+if __name__ == "__main__":
+    try:
+        install(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4]))
+    except Exception as error:
+        sys.exit(" ".join(str(error).split()))

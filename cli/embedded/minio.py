@@ -1,0 +1,117 @@
+"""A single-drive MinIO server on loopback, for the embedded cluster and the tests."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cli.embedded.binaries import Program, find
+from cli.embedded.children import ChildSpec
+from cli.embedded.ports import free_ports
+
+MINIO = Program("minio", "minio-server")
+_PROBE_TIMEOUT_S = 2.0
+
+
+@dataclass(frozen=True)
+class Credentials:
+    access_key: str
+    secret_key: str = field(repr=False)
+
+
+@dataclass(frozen=True)
+class MinioServer:
+    """Where one S3 server listens and who may use it. `spec()` goes to a `children.Supervisor`."""
+
+    binary: Path
+    data_dir: Path
+    bucket: str
+    credentials: Credentials
+    s3_port: int
+
+    @classmethod
+    def in_dir(cls, data_dir: Path, *, bucket: str = "segue") -> MinioServer:
+        """On fresh ports, its data and its credentials (generated once, mode 0600) under `data_dir`."""
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return cls(find(MINIO), data_dir, bucket, _credentials(data_dir / "credentials.json"), free_ports(1)[0])
+
+    @property
+    def endpoint(self) -> str:
+        """host:port, plain HTTP."""
+        return f"127.0.0.1:{self.s3_port}"
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.endpoint}"
+
+    @property
+    def access_key(self) -> str:
+        return self.credentials.access_key
+
+    @property
+    def secret_key(self) -> str:
+        return self.credentials.secret_key
+
+    async def ready(self) -> bool:
+        """Create the bucket if it is missing. This succeeds only once the server accepts signed requests."""
+        return await asyncio.to_thread(self._ensure_bucket)
+
+    def _ensure_bucket(self) -> bool:
+        import urllib3
+        from minio import Minio
+
+        http = urllib3.PoolManager(timeout=urllib3.Timeout(_PROBE_TIMEOUT_S), retries=False)
+        client = Minio(
+            self.endpoint, self.access_key, self.secret_key, secure=False, region="us-east-1", http_client=http
+        )
+        try:
+            if not client.bucket_exists(self.bucket):
+                client.make_bucket(self.bucket)
+        finally:
+            http.clear()
+        return True
+
+    def spec(self, *, name: str = "s3", restart: bool = True) -> ChildSpec:
+        return ChildSpec(
+            name=name,
+            argv=(
+                str(self.binary),
+                "server",
+                "--quiet",
+                f"--address={self.endpoint}",
+                # Certificates in the default folder, ~/.minio/certs, would switch the server to HTTPS.
+                f"--certs-dir={self.data_dir / 'certs'}",
+                str(self.data_dir / "data"),
+            ),
+            env={
+                "MINIO_ROOT_USER": self.access_key,
+                "MINIO_ROOT_PASSWORD": self.secret_key,
+                # The web console would listen on every interface.
+                "MINIO_BROWSER": "off",
+                "MINIO_UPDATE": "off",
+                # Some S3 clients put the bucket in the host name: BUCKET.localhost.
+                "MINIO_DOMAIN": "localhost",
+            },
+            # The user's own MINIO_* variables configure a different server.
+            scrub=("MINIO_",),
+            probe=self.ready,
+            probe_every=0.2,
+            ready_within=60.0,
+            restart=restart,
+        )
+
+
+def _credentials(path: Path) -> Credentials:
+    try:
+        stored = json.loads(path.read_text())
+        return Credentials(str(stored["access_key"]), str(stored["secret_key"]))
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        made = Credentials(f"segue-{secrets.token_hex(6)}", secrets.token_urlsafe(32))
+    path.unlink(missing_ok=True)
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        json.dump({"access_key": made.access_key, "secret_key": made.secret_key}, file)
+    return made
