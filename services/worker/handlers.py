@@ -18,8 +18,8 @@ the lease as soon as the copy's event is complete, then goes on with file, objec
 groups that still hold the whole range: a windowed group may be behind its window by then and is left out; the full-
 attention group is always there while the route is resident. None = the range is no longer resident: count it as lost
 and drop what hangs on it. At most one lease per route at a time (the pool's page budget depends on it): a second one
-raises LeaseHeldError. Each offer ends in exactly one `PageLeases.settled`: `durable` makes the route evictable up to
-there, otherwise the range was given up for good (it then does not protect the route from eviction either). Skipping
+raises LeaseHeldError. Each offer ends in exactly one `PageLeases.settled`: durable, or given up. A pending range
+does not protect its route from eviction; `PageLeases.backfill` repairs the gaps that this leaves in a chain. Skipping
 because staging is full is no end: count it and retry in chain order. A drain offers what was given up while store or
 catalog were away once more by itself, from what this machine has kept of it; that offer's end is settled too.
 """
@@ -343,7 +343,20 @@ class PageLeases(Protocol):
         ...
 
     def settled(self, what: CheckpointRange, *, durable: bool) -> None:
-        """The offer has ended: published (a fact stands, whoever wrote it), or given up for good."""
+        """The offer has ended: published (a fact stands, whoever wrote it), or given up."""
+        ...
+
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        """Return the pending ranges whose pages were evicted since the last call."""
+        ...
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        """Reopen the chain of a failed range from position 0, so that missing ancestors are checkpointed.
+
+        Returns:
+            The route's ranges that are not pending, parents first; the caller must settle each. Empty if the route
+            was evicted, or was already backfilled since a request last started or ended on it.
+        """
         ...
 
 

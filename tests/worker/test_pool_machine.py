@@ -245,6 +245,8 @@ class PoolMachine(RuleBasedStateMachine):
             self.ranges.append(wanted)
             return
         self.pool.settled(wanted, durable=durable)
+        if not durable:
+            self.ranges += self.pool.backfill(wanted)
 
     @rule()
     def settle_all(self) -> None:

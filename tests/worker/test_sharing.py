@@ -129,7 +129,7 @@ def test_a_full_pool_evicts_the_longest_idle_first_and_says_why() -> None:
     assert pool.lookup(Continuation("ff", "11" * 32, ""), tuple(range(1_000, 1_250)), 249) > 0
 
 
-def test_what_is_not_durable_stays_until_it_is_given_up() -> None:
+def test_pending_checkpoints_block_eviction_only_while_their_pages_are_copied() -> None:
     pool = pool_of(0, pages=32)
     wanted = Wanted(Continuation("ff", "11" * 32, ""), DOCUMENT[:400], 1)
     pool.reserve(AssignmentId("dirty", 1), wanted, 1.0)
@@ -140,12 +140,15 @@ def test_what_is_not_durable_stays_until_it_is_given_up() -> None:
     ranges = (*pool.progress(AssignmentId("dirty", 1)), *pool.release(AssignmentId("dirty", 1), 2.0))
     assert [(what.start, what.end, what.tail) for what in ranges] == [(0, 256, False), (256, 400, True)]
     other = Wanted(Continuation("ff", "22" * 32, ""), DOCUMENT[:400], 1)
+    lease = pool.lease(ranges[0])
     with pytest.raises(Exception, match="25 needed, 7 free, 0 evictable"):
         pool.reserve(AssignmentId("other", 1), other, 3.0)
-    pool.settled(ranges[0], durable=True)
-    pool.settled(ranges[1], durable=False)
+    lease.release()
     assert pool.pages()["w0"].evictable == 25
     assert pool.reserve(AssignmentId("other", 1), other, 4.0).resident == 0
+    assert pool.evictions.pages == {EvictionReason.PRESSURE: 25}
+    assert pool.take_evicted() == list(ranges)
+    assert pool.lease(ranges[1]) is None
 
 
 def test_pages_behind_the_window_are_free_for_others_before_a_long_generation_ends() -> None:

@@ -5,17 +5,22 @@ Works on the pool's books under the pool's lock; `pool` says why a reservation s
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from libs.continuation.chain import node_hash
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId
+from services.worker.handlers import CheckpointRange
 from services.worker.pages.books import Books
 from services.worker.pages.errors import InsufficientPagesError, PageStateError, PrefixGoneError
 from services.worker.pages.eviction import EvictionLog, EvictionReason, ReturnCost, ranked
 from services.worker.pages.residency import Match
 from services.worker.pages.route import UNMAPPED, Continuation, Reservation, Route
+
+# Overflow is harmless: the checkpointer also notices an eviction when it tries to lease the pages.
+_MAX_EVICTED_RANGES = 4_096
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +70,7 @@ class Admission:
         self._log, self._cost = log, cost
         self._groups, self._sizes = books.groups, books.sizes
         self._next_route = 1
+        self.evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
 
     def admit(self, key: AssignmentId, wanted: Wanted, hashes: list[str], now: float) -> Reserved:
         """See PagePool.reserve."""
@@ -93,6 +99,7 @@ class Admission:
         )
         self._reservations[key] = route.holder = held
         self._books.admit(held)
+        route.may_backfill = True
         route.last_used = now
         if match is not None and not claims:
             match.route.last_used = now
@@ -167,6 +174,7 @@ class Admission:
     def drop(self, route: Route, reason: EvictionReason, now: float) -> None:
         """Forgets a route."""
         del self._routes[route.id]
+        self.evicted_ranges.extend(route.unsettled.values())
         self._log.record(route, reason, self._books.drop(route), now)
 
     def seal_all(self) -> None:
@@ -225,7 +233,10 @@ class Admission:
         if max(lacking) <= 0:
             return
         idle = (route for route in self._routes.values() if not route.must_stay and route is not protected)
-        victims = ranked(idle, now, self._cost)
+        candidates = ranked(idle, now, self._cost)
+        victims = [route for route in candidates if not route.unsettled]
+        # Evicting these loses their checkpoints, so they go last.
+        pending = [route for route in candidates if route.unsettled]
         trims = [
             (route, g, self._books.rest_index(route, g, pressed=True))
             for route in self._routes.values()
@@ -233,7 +244,7 @@ class Admission:
             for g, group in enumerate(self._groups)
             if group.window and lacking[g] > 0
         ]
-        for count, freed in enumerate(self._books.freed_by(victims, trims), 1):
+        for count, freed in enumerate(self._books.freed_by(victims, trims, pending), 1):
             if all(have >= lack for have, lack in zip(freed, lacking, strict=True)):
                 for route in victims[:count]:
                     self.drop(route, EvictionReason.CAPACITY, now)
@@ -241,6 +252,8 @@ class Admission:
                     lost = self._books.trim(route, g, below, None)
                     self._log.record(route, EvictionReason.PRESSURE, lost or 0, now)
                     self._books.settle(route)
+                for route in pending[: max(0, count - len(victims) - len(trims))]:
+                    self.drop(route, EvictionReason.PRESSURE, now)
                 return
         names = [group.name for group in self._groups]
         raise InsufficientPagesError(

@@ -268,9 +268,10 @@ class Books:
 
     # --- what frees what ---
 
-    def freed_by(self, routes: Sequence[Route], trims: Sequence[tuple[Route, int, int]]) -> Iterator[list[int]]:
-        """Pages freed, by group, after dropping routes[:1], [:2], …, then also trimming (route, group, below) one by
-        one.
+    def freed_by(
+        self, routes: Sequence[Route], trims: Sequence[tuple[Route, int, int]], last: Sequence[Route]
+    ) -> Iterator[list[int]]:
+        """Total pages freed, by group, after each step: drop `routes`, trim (route, group, below), drop `last`.
 
         Pinned pages do not count: they are free only later.
         """
@@ -290,6 +291,13 @@ class Books:
         for route, g, below in trims:
             for page in route.tables[g][route.low[g] : below]:
                 lose(g, page)
+            yield list(freed)
+        trimmed = {(route, g): below for route, g, below in trims}
+        for route in last:
+            for g, table in enumerate(route.tables):
+                for page in table[trimmed.get((route, g), 0) :]:
+                    if page != UNMAPPED:
+                        lose(g, page)
             yield list(freed)
 
     # --- integrity ---

@@ -26,7 +26,7 @@ class EvictionReason(enum.StrEnum):
     WINDOW = "window"
     """A windowed group's pages behind the window of a route that goes on or rests."""
     PRESSURE = "pressure"
-    """Window pages kept for a pending checkpoint, given up for a reservation: those chunks stay without the group."""
+    """A reservation needed pages with a pending checkpoint: those behind a window, or a whole idle route."""
     UNUSED = "unused"
     """The route holds nothing that another does not hold, or nothing that can be continued."""
 

@@ -3,7 +3,7 @@
 An assignment reserves its whole demand at once (`reserve`), or nothing. It extends a resident route in place where that
 ends exactly at its prefix and nobody else extends it, else it branches: full pages are shared, a partial one is copied
 into a page of its own before the first write (`JobStart.copies`; the page is part of the demand). What it reserved and
-did not use goes back in `release`; what it filled stays resident, evictable once it is durable or given up.
+did not use goes back in `release`; what it filled stays resident and evictable, even with checkpoints pending.
 
 Why a reservation suffices (`sizing.demand` has the arithmetic): a full-attention group gets all its pages at once. A
 windowed group reuses the pages that fall behind the window, so a page the assignment counts on getting back must come
@@ -100,6 +100,7 @@ class PagePool:
             del route.tokens[route.end :]
             del route.hashes[route.end // sizes.chunk :]
             route.holder, route.last_used = None, now
+            route.may_backfill = True
             for g, frames in enumerate(self._books.frames):
                 table = route.tables[g]
                 while len(table) > sizes.pages(route.end):
@@ -282,6 +283,32 @@ class PagePool:
             if route.holder is None:
                 self._trim(route, route.last_used)
             self._books.settle(route)
+
+    def take_evicted(self) -> list[CheckpointRange]:
+        """See PageLeases.take_evicted."""
+        with self._lock:
+            ranges = list(self._admission.evicted_ranges)
+            self._admission.evicted_ranges.clear()
+            return ranges
+
+    def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
+        """See PageLeases.backfill."""
+        with self._lock:
+            route, chunk = self._routes.get(failed.route), self.sizes.chunk
+            # A pending range with the same start supersedes the failed one.
+            if route is None or not route.may_backfill or failed.start in route.unsettled:
+                return []
+            route.may_backfill, route.durable = False, 0
+            ranges = [
+                self._range(route, failed.assignment, start, start + chunk, route.hashes[start // chunk])
+                for start in range(0, route.offered, chunk)
+                if start not in route.unsettled
+            ]
+            if route.offered not in route.unsettled:
+                route.tail = 0
+                if route.holder is None:  # otherwise `release` offers the tail
+                    ranges += self._tail(route, failed.assignment)
+            return ranges
 
     # --- observation ---
 

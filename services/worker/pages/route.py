@@ -81,6 +81,8 @@ class Route:
     """End of the last range settled as durable."""
     tail: int = 0
     """End of the last tail offered."""
+    may_backfill: bool = True
+    """Cleared by a backfill and set when a request starts or ends, so a persistent failure cannot loop."""
     holder: Reservation | None = None
     lease: RangeLease | None = None
     sources: int = 0
@@ -92,8 +94,8 @@ class Route:
 
     @property
     def must_stay(self) -> bool:
-        """Extended, leased, a copy's source, or not durable yet."""
-        return self.holder is not None or self.lease is not None or self.sources > 0 or bool(self.unsettled)
+        """Extended, leased or a copy's source. Pending checkpoints do not count: they wait for the object store."""
+        return self.holder is not None or self.lease is not None or self.sources > 0
 
     @property
     def sealed(self) -> int:
