@@ -186,8 +186,8 @@ class Tunnel:
         self._reader.reconfigure(config)
 
     async def run(self) -> Closed:
-        """Live until the end; how it ended. Call once."""
-        if self._running or self._closed is not None:
+        """Live until the end; how it ended. Call once. After an early ``close`` it only sends the close reason."""
+        if self._running:
             raise RuntimeError("a tunnel runs once")
         self._running = True
         self._registry.attach(self.entry)
