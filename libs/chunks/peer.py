@@ -39,6 +39,7 @@ from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.contracts.segue.v1 import worker_pb2 as pb
 from libs.contracts.segue.v1 import worker_pb2_grpc
+from libs.supervision import spawn
 
 T = TypeVar("T")
 
@@ -204,7 +205,7 @@ class PeerClient:
         idle = [known for known in self._channels if known not in self._users]
         for known in idle[: max(0, len(self._channels) - _CHANNELS)]:
             channel, _ = self._channels.pop(known)
-            self._loop.create_task(channel.close(None), name=f"close {known}")
+            spawn(channel.close(None), name=f"close {known}")
 
     def _translated(self, error: grpc.aio.AioRpcError, peer: Peer, key: ObjectKey) -> TierError:
         where = f"{key.text} from {peer.address}: {error.details() or error.code().name}"

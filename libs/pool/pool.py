@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
 
+from libs.supervision import spawn
 from libs.tunnel import (
     EXPECTED_ENDS,
     ChannelFullError,
@@ -327,7 +328,7 @@ class TunnelPool:
             if task is not None and not task.cancelling():
                 task.cancel()
         for dial in ready.dials:
-            task = asyncio.create_task(self._dialler.hold(dial), name=f"writer {dial.writer}")
+            task = spawn(self._dialler.hold(dial), name=f"writer {dial.writer}")
             self._dials[dial.writer] = task
             task.add_done_callback(lambda _task, writer=dial.writer: self._dials.pop(writer))  # type: ignore[misc]
         for probed in ready.probes:
@@ -424,7 +425,7 @@ class TunnelPool:
         self.feed(Tick())
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name=name)
+        task = spawn(work, name=name)
         self._others.add(task)
         task.add_done_callback(self._others.discard)
         return task

@@ -11,7 +11,7 @@
     main(RouterSettings, build)
 
 When `build` returns the service is ready: health SERVING, `/readyz` 200. (`build` may take long, a model's loading say:
-probes are answered meanwhile.) SIGTERM, SIGINT or a crash of background work begins the end:
+probes are answered meanwhile.) SIGTERM, SIGINT or a crash of background work (`libs.supervision`) begins the end:
 
 1. not ready: health NOT_SERVING, `/readyz` 503, while requests are still taken, for `shutdown_delay_s`;
 2. drain callbacks, all at once, within `shutdown_grace_s`. They must end what never ends by itself: long-lived streams;
@@ -43,6 +43,7 @@ from libs.service.logs import get_logger
 from libs.service.metrics import Metrics
 from libs.service.settings import ServiceSettings, SettingsError, load
 from libs.service.transport import Transport
+from libs.supervision import handle_crashes
 
 S = TypeVar("S", bound=ServiceSettings)
 T = TypeVar("T")
@@ -136,6 +137,8 @@ class Service:
     def stop(self, reason: str, failure: BaseException | None = None) -> None:
         """Begins the ordered end; with a failure the exit code is 1. Returns at once."""
         if self._end.is_set():
+            if failure is not None and failure is not self._failure:
+                log.error("failure during shutdown", reason=reason, exc_info=failure)
             return
         self._failure = failure
         if failure is None:
@@ -262,7 +265,8 @@ async def serve(settings: S, build: Build[S]) -> int:
         for which in signals:
             loop.add_signal_handler(which, on_signal, which)
         try:
-            await service._life(built)
+            with handle_crashes(service.stop):
+                await service._life(built)
         finally:
             for which in signals:
                 loop.remove_signal_handler(which)

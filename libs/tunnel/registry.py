@@ -21,6 +21,8 @@ from itertools import count
 from types import TracebackType
 from typing import ParamSpec, Self
 
+from libs.supervision import spawn
+
 from .counters import Counters
 from .errors import Closed, TooManyRoutesError
 from .route import Permit, Route
@@ -86,7 +88,7 @@ class Registry:
         self._rest.set()
 
     async def __aenter__(self) -> Self:
-        self._cleaner = asyncio.create_task(self._clean(), name="tunnel-registry-cleanup")
+        self._cleaner = spawn(self._clean(), name="tunnel-registry-cleanup")
         return self
 
     async def __aexit__(

@@ -70,6 +70,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         # Tunnels never end by themselves; their routers have had their results.
         worker.attach.close()
 
+    worker.draining.on_start = lambda: service.set_ready("drain requested; restart the worker to serve again")
     service.on_drain(drain)
     await service.enter(worker)
     await service.start()

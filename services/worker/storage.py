@@ -26,7 +26,7 @@ from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier
 from libs.service.errors import StartError
-from libs.service.logs import get_logger
+from libs.supervision import spawn
 from services.worker.checkpoint.capture import Capturer, PageReader, largest_header
 from services.worker.checkpoint.checkpointer import ChunkCheckpointer
 from services.worker.checkpoint.facts import CatalogFacts
@@ -48,8 +48,6 @@ from services.worker.restore.settings import RestoreCounts, RestoreSettings
 from services.worker.restore.sources import Tiers
 from services.worker.restore.upload import PageWriter, Uploader
 from services.worker.restore.whole import WholeRestores
-
-log = get_logger(__name__)
 
 _FLUSH_S = 2.0
 
@@ -103,12 +101,6 @@ class StorageCounts:
     placement: PlacementCounts
 
 
-def _ended(task: asyncio.Task[None]) -> None:
-    """These run until they are cancelled: any other end is a bug, and not silent."""
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("a background task broke", task=task.get_name(), exc_info=error)
-
-
 class Storage:
     """The parts the shell needs (`services.worker.handlers`), their counters, and the `tiers` it reads and closes."""
 
@@ -131,14 +123,12 @@ class Storage:
         self.tiers, self._reporter = tiers, reporter
         self.promoter, self.uses = promoter, uses
         self._peers, self.book = peers
-        self._tasks = [asyncio.create_task(self.book.run(), name="endpoint map")]
+        self._tasks = [spawn(self.book.run(), name="endpoint map")]
         if reporter is not None:
-            self._tasks.append(asyncio.create_task(reporter.run(), name="replica facts"))
+            self._tasks.append(spawn(reporter.run(), name="replica facts"))
         if promoter is not None:
-            self._tasks.append(asyncio.create_task(promoter.run(), name="promoter"))
-        self._tasks.append(asyncio.create_task(uses.run(), name="uses"))
-        for task in self._tasks:
-            task.add_done_callback(_ended)
+            self._tasks.append(spawn(promoter.run(), name="promoter"))
+        self._tasks.append(spawn(uses.run(), name="uses"))
 
     async def aclose(self) -> None:
         """Nothing writes to a page, a file or the catalog afterwards."""

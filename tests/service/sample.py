@@ -9,15 +9,20 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import signal
 import sys
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from libs.service.errors import StartError
 from libs.service.lifecycle import Service, main
+from libs.service.metrics import Metrics
 from libs.service.settings import ServiceSettings
+from libs.supervision import spawn
 
 
 class SampleSettings(ServiceSettings):
@@ -54,6 +59,17 @@ async def background(fault: str) -> None:
         say("task-end")
 
 
+def crash(fault: str) -> None:
+    """Raise a TypeError inside Segue's own code, in the kind of background work that `fault` names."""
+    broken = partial(Metrics("sample").export, "", None)
+    if fault == "crash-task":
+        spawn(asyncio.to_thread(broken), "sample task")
+    elif fault == "crash-timer":
+        asyncio.get_running_loop().call_later(0.001, broken)
+    elif fault == "crash-thread":
+        threading.Thread(target=broken, name="sample thread").start()
+
+
 def register(_servicer: object, _server: object) -> None:
     """Only a name for health: there is no method to serve."""
 
@@ -69,6 +85,11 @@ async def build(settings: SampleSettings, service: Service) -> None:
         say(f"drain-{within:.0f}")
         if fault == "stuck-drain":
             await asyncio.Event().wait()
+        if fault.startswith("crash-"):
+            reader, writer = await asyncio.open_connection("127.0.0.1", service.metrics.port)
+            writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
+            say(f"readyz-{(await reader.read()).split()[1].decode()}")
+            writer.close()
         say("drained")
 
     service.on_drain(drain)
@@ -82,6 +103,7 @@ async def build(settings: SampleSettings, service: Service) -> None:
     if fault == "slow-start":
         await asyncio.Event().wait()
     service.spawn(background(fault), "sample work")
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, crash, fault)
     say(f"metrics-{service.metrics.port}")
 
 

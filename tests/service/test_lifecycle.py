@@ -167,6 +167,28 @@ async def test_crashed_background_task_ends_the_service_in_order_with_an_error()
         assert "ValueError: planted" in failure["exception"]
 
 
+@pytest.mark.parametrize(
+    ("fault", "flags", "reason"),
+    [
+        ("crash-task", (), "background task 'sample task' crashed"),
+        ("crash-thread", (), "thread 'sample thread' crashed"),
+        ("crash-timer", (), "event loop callback crashed"),
+        ("crash-timer", ("--no-uvloop",), "event loop callback crashed"),
+    ],
+)
+async def test_a_crash_turns_a_ready_service_unready_and_exits(fault: str, flags: tuple[str, ...], reason: str) -> None:
+    async with sample(*flags, fault=fault) as service:
+        await serving(service)
+        service.process.send_signal(signal.SIGUSR1)
+        assert await service.end() == 1
+        assert "readyz-503" in service.said
+        assert service.said[-2:] == ["close-second", "close-first"]
+        lines = [json.loads(line) for line in (await service.errors()).splitlines()]
+        [failure] = [line for line in lines if line["level"] == "error"]
+        assert failure["reason"] == reason
+        assert "TypeError" in failure["exception"]
+
+
 async def test_start_error_is_one_line_and_closes_what_was_opened() -> None:
     async with sample(fault="start-error") as service:
         assert await service.end() == 1

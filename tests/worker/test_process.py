@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2, worker_pb2_grpc
 from libs.controller.catalog_facts import Endpoint
@@ -53,6 +54,19 @@ async def test_a_worker_registers_serves_and_leaves_in_order(catalog: Process, p
     worker.kill(signal.SIGTERM)
     assert await asyncio.to_thread(worker.wait) == 0, worker.output
     assert name not in await endpoints(catalog)
+
+
+async def test_a_drained_worker_is_unready_and_keeps_running(catalog: Process, processes: list[Process]) -> None:
+    worker = worker_process(catalog)
+    processes.append(worker.start())
+    await worker.until_ready()
+    async with grpc.aio.insecure_channel(worker.target) as channel:
+        assert (await worker_pb2_grpc.WorkerStub(channel).Drain(worker_pb2.DrainRequest(), timeout=30)).clean
+        health = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30)
+    assert health.status == health_pb2.HealthCheckResponse.NOT_SERVING
+    assert not await asyncio.to_thread(worker.ready)
+    worker.kill(signal.SIGTERM)
+    assert await asyncio.to_thread(worker.wait) == 0, worker.output
 
 
 async def test_a_killed_worker_comes_back_with_a_larger_epoch(catalog: Process, processes: list[Process]) -> None:

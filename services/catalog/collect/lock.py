@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from libs.supervision import spawn
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.errors import EtcdError, EtcdLeaseError
 from services.catalog.etcd.transaction import Get, Put, Unchanged
@@ -49,7 +50,7 @@ async def holding(etcd: EtcdClient, keys: Keys, holder: str, lease_s: int = LEAS
             found = outcome.reads[0]
             raise CollectionRunningError(found[0].value.decode() if found else "another replica")
         held = Held(key, outcome.revision, sent + ttl_s)
-        extending = asyncio.create_task(_extend(etcd, lease, held, ttl_s))
+        extending = spawn(_extend(etcd, lease, held, ttl_s), name="collection lease")
         try:
             yield held
         finally:

@@ -24,6 +24,7 @@ from typing import TypeVar
 from libs.chunks.errors import TierError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
+from libs.supervision import spawn
 from services.worker.checkpoint.capture import Busy, Captured, Capturer
 from services.worker.checkpoint.facts import CatalogAwayError, CatalogFacts, RefusedError
 from services.worker.checkpoint.ledger import End, Entry, Ledger, Settlement, Stage
@@ -82,7 +83,7 @@ class ChunkCheckpointer:
         self._movers: set[asyncio.Task[None]] = set()
         self._closed = False
         self._steps = [
-            asyncio.create_task(step(), name=f"checkpoint {step.__name__}")
+            spawn(step(), name=f"checkpoint {step.__name__}")
             for step in (self._ask, self._capture, self._publish, self._expire)
         ]
 
@@ -245,7 +246,7 @@ class ChunkCheckpointer:
             self.metrics.captured_bytes += captured.bytes
             self._staged += captured.bytes - need
             entry.stage = Stage.MOVING
-            task = asyncio.create_task(self._move(entry, captured), name=f"checkpoint {entry.what.hash[:12]}")
+            task = spawn(self._move(entry, captured), name=f"checkpoint {entry.what.hash[:12]}")
             self._movers.add(task)
             task.add_done_callback(self._movers.discard)
             self._wake()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost, TokenLogprobs
 from libs.service.logs import get_logger
+from libs.supervision import spawn
 from services.worker.echo.model import EchoCosts, echo_token
 from services.worker.handlers import (
     Job,
@@ -73,7 +74,7 @@ class EchoRuntime:
     def start(self, sink: Sink) -> None:
         """Starts the loop as a task."""
         self._sink = sink
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="echo runtime")
+        self._task = spawn(self._run(), name="echo runtime")
 
     def submit(self, job: Job) -> None:
         """Queues the job. Raises RuntimeError once closed, ValueError for a grammar."""

@@ -18,6 +18,7 @@ from libs.controller.merging import merge_deltas
 from libs.controller.protocol import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
 from libs.controller.wire import TunnelCodec
 from libs.service.logs import get_logger
+from libs.supervision import spawn
 from libs.tunnel import (
     Carrier,
     Closed,
@@ -157,7 +158,7 @@ class AttachServer(AbstractAsyncContextManager["AttachServer"]):
             return
         tunnel_id = route.tunnel_id
         outlet = RouteOutlet(route, self.codec, lambda: self._pairs.told(tunnel_id))
-        task = asyncio.get_running_loop().create_task(self._hear(route, value.assignment, outlet))
+        task = spawn(self._hear(route, value.assignment, outlet), name="route reader")
         self._routes.add(task)
         task.add_done_callback(self._routes.discard)
         self._interpreter.offer(value, tunnel_id, outlet)

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from libs.service.logs import get_logger
+from libs.supervision import spawn
 from services.worker.endpoint.interpreter import Interpreter
 from services.worker.handlers import Checkpointer
 
@@ -46,12 +47,14 @@ class Draining:
         self._interpreter, self._checkpointer, self._deregister = interpreter, checkpointer, deregister
         self._grace_s = grace_s
         self._drain: asyncio.Task[DrainEnd] | None = None
+        self.on_start: Callable[[], Awaitable[None]] | None = None
+        """Awaited once, as soon as the worker has stopped accepting offers."""
 
     async def drain(self, grace_s: float | None = None) -> DrainEnd:
         """Begins the drain, or joins the one under way; the first one's grace period holds."""
         if self._drain is None:
             grace = self._grace_s if grace_s is None else grace_s
-            self._drain = asyncio.get_running_loop().create_task(self._run(grace), name="drain")
+            self._drain = spawn(self._run(grace), name="drain")
         return await asyncio.shield(self._drain)
 
     async def aclose(self) -> None:
@@ -64,6 +67,8 @@ class Draining:
         ends_at = time.monotonic() + grace_s
         log.info("draining", grace_s=grace_s, assignments=len(self._interpreter.machine))
         self._interpreter.drain()
+        if self.on_start is not None:
+            await self.on_start()
         try:
             async with asyncio.timeout(grace_s * (1 - _PUBLISH_SHARE)):
                 await self._interpreter.drained.wait()

@@ -58,6 +58,7 @@ from libs.controller.worker_events import (
 )
 from libs.controller.worker_table import Phase
 from libs.service.logs import get_logger
+from libs.supervision import report_crash
 from services.worker.endpoint.outlets import Outlet
 from services.worker.endpoint.parking import Parking
 from services.worker.endpoint.restoring import Restoring
@@ -198,6 +199,11 @@ class Interpreter(AbstractAsyncContextManager["Interpreter"]):
             while self._events:
                 for effect in self.machine.handle(self._events.popleft(), self._clock() * 1e3):
                     self._do(effect)
+        except Exception as error:
+            # The remaining effects are lost, so the machine and the page pool may disagree from here on. Tunnel
+            # callbacks and gRPC handlers would only log the error.
+            report_crash("worker state machine crashed", error)
+            raise
         finally:
             self._busy = False
 

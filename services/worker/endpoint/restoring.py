@@ -19,6 +19,7 @@ from libs.controller.protocol import AssignmentId, Offer, Tier, TierTokens
 from libs.controller.worker_events import Quiesced, RestoreDone, RestoreFailed, WorkerEvent
 from libs.service import telemetry
 from libs.service.logs import get_logger
+from libs.supervision import spawn
 from services.worker.handlers import LandedNode, NodeFill, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
 from services.worker.pages.pool import PagePool
 
@@ -57,7 +58,7 @@ class Restoring:
         restore = _Restore(asyncio.Event(), len(offer.request.tokens) - offer.chain[-1].chunk.end)
         self._running[offer.assignment] = restore
         name = f"restore-{offer.assignment.request_id}"
-        restore.task = asyncio.get_running_loop().create_task(self._run(offer, resident, restore), name=name)
+        restore.task = spawn(self._run(offer, resident, restore), name=name)
 
     def stop(self, assignment: AssignmentId) -> bool:
         """Ends the restore at its next boundary; False where none is running."""

@@ -83,6 +83,9 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         return self._observer.describe(self._interpreter, self._chunks)
 
     async def Drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainResponse:
+        if not self._interpreter.machine.epoch:
+            # Registration would undo the drain and leave a worker that takes offers but reports unready.
+            raise NotReadyError
         end = await self._draining.drain(request.grace_ms / 1e3 if request.grace_ms else None)
         return pb.DrainResponse(clean=end.clean, cancelled=end.cancelled, unpublished=end.unpublished)
 

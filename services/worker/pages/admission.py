@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from libs.continuation.chain import node_hash
+from libs.continuation.errors import IdentityError
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId
 from services.worker.handlers import CheckpointRange
@@ -221,7 +222,10 @@ class Admission:
             chunk = node.chunk
             if chunk.start != position or chunk.parent != parent:
                 return False
-            if node_hash(parent, wanted.tokens[chunk.start : chunk.end]) != chunk.hash:
+            try:
+                if node_hash(parent, wanted.tokens[chunk.start : chunk.end]) != chunk.hash:
+                    return False
+            except IdentityError:  # The chain comes from the caller: a malformed one must not crash the worker.
                 return False
             position, parent = chunk.end, chunk.hash
         return True

@@ -169,7 +169,7 @@ class Promoter:
         self._reporter.copying(key)
         try:
             await self._finished(key, receipt.size)
-        except (TierError, ObjectError) as error:
+        except (TierError, ObjectError, OSError) as error:
             self._reporter.failed(key)
             log.warning("a demand is not met", chunk=demand.hash[:16], group=receipt.group, error=str(error))
             return False

@@ -15,8 +15,11 @@ from libs.chunks.errors import TierError
 from libs.chunks.local import LocalDirectory
 from libs.chunks.memory import HostMemory
 from libs.continuation.keys import ObjectKey
+from libs.service.logs import get_logger
 from services.worker.restore.settings import RestoreCounts
 from services.worker.threads import low_priority
+
+log = get_logger(__name__)
 
 _WRITE_WITHIN_S = 60.0
 
@@ -60,6 +63,10 @@ class Keeper:
             work()
         except TierError:
             self._counts.persist_dropped += 1
+        except Exception as error:
+            # The executor would hide this error. The copy is optional: the next restore fetches the object again.
+            self._counts.persist_dropped += 1
+            log.error("caching a restored object failed", exc_info=error)
         finally:
             with self._lock:
                 self._queued -= size
