@@ -274,20 +274,6 @@ def test_a_failing_forward_fails_its_batch_and_the_loop_goes_on(
     assert len(harness.run(harness.job("b", tiny.prompt(20, seed=13), 5))) == 5
 
 
-def test_a_raising_sink_does_not_end_the_loop(tiny: Subject, harness: Harness) -> None:
-    calls = 0
-
-    def explode(_: Sequence[Event]) -> None:
-        nonlocal calls
-        calls += 1
-        if calls == 1:
-            raise RuntimeError("the sink is broken")
-
-    harness.on_events = explode
-    harness.loop.submit(harness.job("a", tiny.prompt(20, seed=14), 5))
-    harness.finish("a")
-
-
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

@@ -17,3 +17,7 @@ class RuntimeClosedError(RuntimeError):
 
 class NotFiniteError(ArithmeticError):
     """A row of logits holds NaN: the attention state or the weights are damaged. The job fails, its lane goes on."""
+
+
+class DeviceFailedError(RuntimeError):
+    """The device cannot run even a test prompt. The device loop stops and the worker exits."""

@@ -6,8 +6,9 @@ thread: no storage, no network, no waiting but for work. Commands take effect be
 pages are untouched from its Quiesced event on.
 
 A job ends with exactly one of Finished, Quiesced, Failed. An error in a forward pass fails the jobs of that batch
-alone; a row of NaN, or an error of a job's page tables or grammar, fails that job alone; an error in the sink is
-logged and the loop goes on.
+alone; a row of NaN, or an error of a job's page tables or grammar, fails that job alone. After any failed job
+the loop checks the device (`health`). A failed check, or any other error (the sink's included), closes the loop and
+crashes its thread, which stops the worker.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from torch import Tensor
 from services.worker.model.load import LoadedModel
 from services.worker.runtime.attention import StepState
 from services.worker.runtime.errors import NotFiniteError, RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
+from services.worker.runtime.health import check_device
 from services.worker.runtime.iteration import Budgets, LaneView, plan
 from services.worker.runtime.job import Event, Failed, Finished, Job, Quiesced, Sink, Started
 from services.worker.runtime.kv import KVStore
@@ -164,9 +166,16 @@ class DeviceLoop:
     def _run(self) -> None:
         if self._threads:
             torch.set_num_threads(self._threads)
-        with torch.inference_mode(), _own_stream(self._model.device):
-            while self._turn():
-                pass
+        try:
+            with torch.inference_mode(), _own_stream(self._model.device):
+                while self._turn():
+                    pass
+        except Exception:
+            # End the remaining jobs now, so that routers can resume them on other workers.
+            with self._wake:
+                self._closing = True
+            self._turn()
+            raise
 
     def _turn(self) -> bool:
         """One iteration, waiting for work where there is none; False once the loop is closed."""
@@ -181,10 +190,10 @@ class DeviceLoop:
             events += self._refill()
             events += self._iterate()
         if events:
-            try:
-                self._sink(events)
-            except Exception:
-                _log.exception("the sink of the device loop raised; %d events are lost", len(events))
+            self._sink(events)
+        errors = [event.error for event in events if isinstance(event, Failed)]
+        if errors and not self._meter.warming:  # A failed warm-up already aborts the start.
+            check_device(self._model, errors)
         return not closing
 
     def _take_commands(self) -> list[Event]:
@@ -315,7 +324,7 @@ class DeviceLoop:
             top, argmax = _reduce(logits) if logits is not None else ([], [])
             if logits is None and self._model.device.type == "cuda":
                 torch.cuda.current_stream(self._model.device).synchronize()
-        except Exception as error:  # the device's error, whatever its type, belongs to this batch and not to the worker
+        except Exception as error:  # Fail this batch; `_turn` then checks whether the device still works.
             _log.exception("a forward pass over %d rows failed", sum(len(span.tokens) for span in spans))
             return [self._failed(span, error) for span in spans]
         row = ahead = 0

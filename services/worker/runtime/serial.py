@@ -5,7 +5,8 @@ one by one, then the next job is taken. It drives the same model, pages and samp
 (`job.Runtime`) and says the same events, so that a worker of batch size one can run on it, and so that it can stand as
 oracle beside the batched loop: the same tokens, the same page accounting.
 
-Commands take effect between steps. Errors end the job at fault with Failed; the next one is taken.
+Commands take effect between steps. Errors end the job at fault with Failed; the next one is taken if the device
+passes its check (`health`). Otherwise the loop closes and its thread crashes, which stops the worker.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import torch
 from services.worker.model.load import LoadedModel
 from services.worker.runtime.attention import StepState
 from services.worker.runtime.errors import NotFiniteError, RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
+from services.worker.runtime.health import check_device
 from services.worker.runtime.job import Event, Failed, Finished, Job, Prefilled, Quiesced, Sink, Started, Token
 from services.worker.runtime.kv import KVStore
 from services.worker.runtime.measurements import Measurements, Meter
@@ -126,6 +128,16 @@ class SerialLoop:
     def _run(self) -> None:
         if self._threads:
             torch.set_num_threads(self._threads)
+        try:
+            self._run_jobs()
+        except Exception:
+            # End the waiting jobs now, so that routers can resume them on other workers.
+            with self._wake:
+                self._closing = True
+            self._take()
+            raise
+
+    def _run_jobs(self) -> None:
         with torch.inference_mode():
             while (taken := self._take()) is not None:
                 job, sampler = taken
@@ -199,6 +211,8 @@ class SerialLoop:
         except Exception as error:  # this job's alone: its page tables', its grammar's, or the device's own
             _log.exception("job %r failed", job.key)
             self._say([Failed(job.key, error, computed)])
+            if not self._meter.warming:  # A failed warm-up already aborts the start.
+                check_device(self._model, [error])
 
     def _step(
         self, job: Job, sampler: SamplerState, span: Span, position: int, primed: bool
@@ -234,9 +248,5 @@ class SerialLoop:
                 self._meter.iteration(ms, 0, rows, span.end, drew=span.wants_logits)
 
     def _say(self, events: Sequence[Event]) -> None:
-        if not events:
-            return
-        try:
+        if events:
             self._sink(events)
-        except Exception:
-            _log.exception("the sink of the serialized loop raised; %d events are lost", len(events))
