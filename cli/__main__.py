@@ -15,7 +15,7 @@ from cli.connection import LOCAL_DEFAULT, local_cluster
 from cli.decisions.app import app as decision_commands
 from cli.discovery import DEFAULT_STATE
 from cli.embedded.cluster import ClusterSpec
-from cli.embedded.models import DEFAULT_MODEL
+from cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
 from cli.sim.app import app as sim_commands
 from cli.top.command import top as top_command
 
@@ -141,7 +141,8 @@ def chat(
 
 @app.command()
 def demo(
-    model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = "gemma3-270m",
+    model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEMO_MODEL,
+    device: Device = "auto",
     echo: Annotated[bool, typer.Option("--echo", help="The same path without a model, in seconds.")] = False,
     threads: Threads = None,
     report: Annotated[
@@ -151,7 +152,7 @@ def demo(
     """Watch a conversation survive a killed worker, token for token; fails if any claim does."""
     from cli.demo import command
 
-    raise typer.Exit(command.run(model=model, echo=echo, threads=threads, report=report))
+    raise typer.Exit(command.run(model=model, device=device, echo=echo, threads=threads, report=report))
 
 
 def main() -> None:

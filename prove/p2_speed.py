@@ -14,7 +14,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from cli.embedded.models import default_cache, prepare
+from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from prove.checks import Checks
 from prove.processes import finished
 from prove.report import ROOT, Claim, Outcome, Size
@@ -35,7 +35,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     if stage is not None:
         plan = Plan(str(stage.folder), threads=1, prompt=64, steps=8, prefill=300, rounds=2, seed=CLAIM.seed)
     else:
-        folder: Path = await prepare("gemma3-270m", default_cache(), lambda _doing, _fraction: None)
+        folder: Path = await prepare(DEMO_MODEL, default_cache(), lambda _doing, _fraction: None)
         threads = os.cpu_count() or 1
         plan = Plan(str(folder), threads, prompt=128, steps=16, prefill=1_000, rounds=6, seed=CLAIM.seed)
     found = await _played(plan)

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 import grpc
 
 from cli.demo.facts import describe
+from cli.embedded.models import DEMO_MODEL
 from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
 from libs.controller.protocol import (
     AssignmentId,
@@ -65,9 +66,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     async with AsyncExitStack() as stack:
         if stage is None:
             settings = {"heartbeat_s": "1", "kv_bytes": "4GiB"}
-            stage = await stack.enter_async_context(
-                staged("gemma3-270m", workers=1, threads=1, worker_settings=settings)
-            )
+            stage = await stack.enter_async_context(staged(DEMO_MODEL, workers=1, threads=1, worker_settings=settings))
         target = next(iter(stage.cluster.workers.values())).target
         offers, new = (2_000, 2_000) if size is Size.FULL else (150, 1_200)
         found = await measure(target, offers, new)

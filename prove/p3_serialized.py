@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
-from cli.embedded.models import default_cache, prepare
+from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from libs.controller.protocol import Sampling
 from prove.checks import Checks
 from prove.judging import Generation, Judge
@@ -52,8 +52,8 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
     plan = _Plan(3, 10, 260, 700, 24 << 20) if size is Size.SLICE else _Plan(60, 24, 260, 1_500, 512 << 20)
     await compare(checks, "tiny", tiny, plan)
     if size is Size.FULL:
-        gemma = await prepare("gemma3-270m", default_cache(), lambda _doing, _done: None)
-        await compare(checks, "gemma", gemma, _Plan(10, 32, 280, 900, 1_500 << 20))
+        smollm2 = await prepare(DEMO_MODEL, default_cache(), lambda _doing, _done: None)
+        await compare(checks, "smollm2", smollm2, _Plan(10, 32, 280, 900, 1_500 << 20))
     return checks.outcome()
 
 

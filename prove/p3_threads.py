@@ -19,7 +19,7 @@ import grpc
 
 from cli.demo.facts import describe
 from cli.embedded.children import Child
-from cli.embedded.models import default_cache, prepare
+from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from libs.continuation.chain import TAIL_TOKENS
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2, worker_pb2_grpc
 from prove.checks import Checks
@@ -67,7 +67,7 @@ async def run(size: Size, stage: Stage | None) -> Outcome:
         async with stores(stage, Path(scratch)) as own:
             if stage is not None:
                 return await _prove(own, stage.folder, Path(scratch), plan)
-            folder = await prepare("gemma3-270m", default_cache(), lambda _doing, _done: None)
+            folder = await prepare(DEMO_MODEL, default_cache(), lambda _doing, _done: None)
             return await _prove(own, folder, Path(scratch), plan)
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import httpx
 from pydantic import JsonValue
 
+from cli.embedded.models import DEMO_MODEL
 from prove.checks import Checks
 from prove.cut_streams import Cut, Rounds, figures
 from prove.deadly_prompts import deadly
@@ -18,9 +19,9 @@ from prove.stage import UNHURRIED, Stage, staged
 
 CLAIM = Claim(
     "5-resume",
-    "kill -9 of the decoding worker in mid-stream, 20 times on the tiny model and 3 on Gemma, greedy and sampled, with "
-    "penalties and stop strings, and of the router as often: every stream complete and exact, one finish reason, usage "
-    "exact; a prompt that crashes every worker it meets fails after two, the third lives, the prompt rests",
+    "kill -9 of the decoding worker in mid-stream, 20 times on the tiny model and 3 on SmolLM2, greedy and sampled, "
+    "with penalties and stop strings, and of the router as often: every stream complete and exact, one finish reason, "
+    "usage exact; a prompt that crashes every worker it meets fails after two, the third lives, the prompt rests",
     seed=55,
 )
 
@@ -35,7 +36,7 @@ class _Play:
     longest: int
 
 
-_FULL = (_Play("tiny", 20, 400, 900), _Play("gemma3-270m", 3, 64, 500))
+_FULL = (_Play("tiny", 20, 400, 900), _Play(DEMO_MODEL, 3, 64, 500))
 _SLICE = _Play("", 1, 120, 300)
 
 

@@ -18,6 +18,7 @@ from types import MappingProxyType
 import httpx
 from pydantic import JsonValue
 
+from cli.embedded.models import DEMO_MODEL
 from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.protocol import Tier
 from prove.checks import Checks
@@ -28,8 +29,8 @@ from prove.stage import Stage, on, staged
 CLAIM = Claim(
     "5-ttft",
     "median |predicted - measured| / measured time to first token on a mixed live load (cold, resident, forked, from "
-    "memory, disk and store; 1 to 4 clients that read their answers), after a warm-up: by tier with Gemma, in all with "
-    "the tiny model: <= 20 %",
+    "memory, disk and store; 1 to 4 clients that read their answers), after a warm-up: by tier with SmolLM2, in all "
+    "with the tiny model: <= 20 %",
     seed=57,
 )
 LIMIT = 0.20
@@ -71,7 +72,7 @@ def _settings(device: str, memory: str, directory: str) -> Mapping[str, str]:
 
 
 SUBJECTS = (
-    Subject("gemma3-270m", 2.0, _settings("384MiB", "300MiB", "700MiB"), by_tier=True),
+    Subject(DEMO_MODEL, 2.0, _settings("384MiB", "300MiB", "700MiB"), by_tier=True),
     Subject("tiny", 0.5, _settings("12MiB", "9MiB", "21MiB"), by_tier=False, crowd=16),
 )
 

@@ -17,6 +17,7 @@ from cli.demo.facts import Facts
 from cli.demo.talk import Talker
 from cli.embedded.children import Sink
 from cli.embedded.cluster import Cluster, ClusterSpec, running
+from cli.embedded.models import DEMO_MODEL
 from tests.fixtures.otlp import OtlpReceiver, otlp_receiver
 
 UNHURRIED = {"kv_bytes": "256MiB", "restore_loss_ms": "60000", "hedge_ms": "60000"}
@@ -46,7 +47,7 @@ class Stage:
 
 @asynccontextmanager
 async def staged(
-    model: str = "gemma3-270m",
+    model: str = DEMO_MODEL,
     *,
     state: Path | None = None,
     echo: bool = False,
@@ -66,6 +67,7 @@ async def staged(
                 models=(model,),
                 workers=workers,
                 routers=routers,
+                device="cpu",
                 threads=threads,
                 echo=echo,
                 otlp_endpoint=spans.endpoint,

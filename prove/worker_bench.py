@@ -23,7 +23,7 @@ from typing import Self
 
 import grpc
 
-from cli.embedded.models import default_cache, prepare
+from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from libs.continuation.chain import TAIL_TOKENS, root
 from libs.continuation.tenancy import owner
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
@@ -81,7 +81,7 @@ class Backing:
 
 
 @asynccontextmanager
-async def backed(stage: Stage | None, model: str = "gemma3-270m") -> AsyncIterator[Backing]:
+async def backed(stage: Stage | None, model: str = DEMO_MODEL) -> AsyncIterator[Backing]:
     """The given stage's stores and model, or stores of one's own and `model`."""
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as folder:
         scratch = Path(folder)

@@ -29,7 +29,7 @@ FAILURES = (*START_ERRORS, NotInTimeError, ReferenceFailedError, ScenarioFailedE
 Scenes = Callable[[Cluster, Talker, Facts, Callable[[str], None]], Awaitable[Record]]
 
 
-def run(*, model: str, echo: bool, threads: int | None, report: Path) -> int:
+def run(*, model: str, device: str, echo: bool, threads: int | None, report: Path) -> int:
     """Exit code 0 when every claim held. Logs of the children go to `<report>/demo.log`."""
     # Without a terminal rich takes 80 columns; a file has room for whole lines.
     console = Console(stderr=True, width=None if sys.stderr.isatty() or "COLUMNS" in os.environ else 120)
@@ -41,9 +41,11 @@ def run(*, model: str, echo: bool, threads: int | None, report: Path) -> int:
             spec = ClusterSpec(
                 state=Path(state),
                 models=(model,),
+                device=device,
                 threads=threads,
                 echo=echo,
-                worker_settings=ECHO_SETTINGS if echo else {},
+                # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
+                worker_settings=ECHO_SETTINGS if echo else {"dtype": "float32"},
             )
             record = asyncio.run(_play(spec, run_echo if echo else run_scenario, report / f"{name}.log", console))
     except FAILURES as error:
@@ -57,6 +59,8 @@ def run(*, model: str, echo: bool, threads: int | None, report: Path) -> int:
     write_report(report / f"{name}.json", _common(name, record, seconds) | record.document())
     verdict = "pass" if record.ok else "FAIL"
     console.print(f"\n{verdict} in {seconds:.0f} s; see {report / name}.json, .png and .log", soft_wrap=True)
+    if not record.ok and not echo and device != "cpu":
+        console.print("If this ran on a GPU, prefill may have been faster than loading the cache: try --device cpu.")
     return 0 if record.ok else 1
 
 
@@ -74,7 +78,9 @@ async def _play(spec: ClusterSpec, scenes: Scenes, log: Path, console: Console) 
 
         said: list[str] = []
 
-        def progress(doing: str, _fraction: float) -> None:
+        def progress(doing: str, fraction: float) -> None:
+            if doing.startswith("downloading"):
+                doing = f"{doing}: {int(fraction * 5) * 20}%"
             if doing not in said[-1:]:
                 said.append(doing)
                 say(doing)

@@ -33,7 +33,7 @@ from cli.embedded.binaries import ensure
 from cli.embedded.children import Child, ChildFailedError, ChildSpec, Sink, Supervisor
 from cli.embedded.etcd import ETCD, EtcdServer
 from cli.embedded.minio import MINIO, MinioServer
-from cli.embedded.models import default_cache, prepare, served_name
+from cli.embedded.models import DEFAULT_MODEL, default_cache, prepare, served_name
 from cli.embedded.ports import free_ports
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 
@@ -41,6 +41,8 @@ Progress = Callable[[str, float], None]
 _PROBE_TIMEOUT_S = 1.0
 _STATE = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
 """All that a state directory may hold."""
+_GPU_SHARE = 0.8
+"""Fraction of the GPU's memory that the workers split equally. The rest is left for the desktop."""
 _KNOWN_WITHIN_S = 60.0
 _WORKER_READY_S = 600.0
 """A large model takes its time to load and warm up."""
@@ -73,11 +75,11 @@ class ClusterSpec:
     """What to run."""
 
     state: Path
-    models: tuple[str, ...] = ("gemma3-270m",)
+    models: tuple[str, ...] = (DEFAULT_MODEL,)
     workers: int = 2
     """Per model."""
     routers: int = 1
-    device: str = "cpu"
+    device: str = "auto"
     threads: int | None = None
     """Of each worker; None = cores ÷ workers."""
     port: int = 0
@@ -286,6 +288,7 @@ class Cluster:
             **self.s3_settings(),
             **({"echo": "true"} if spec.echo else {"model": str(self.folders[model]), "device": spec.device}),
             **({} if spec.echo else {"threads": str(threads)}),
+            "gpu_memory_utilization": os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / total),
             **spec.worker_settings,
         }
         child = self._spawn_service("worker", ports, settings, _http_ready, name=name, ready_within=_WORKER_READY_S)

@@ -61,6 +61,11 @@ async def prepare(model: str, cache: Path, progress: Progress) -> Path:
                 folder, error = said.get("folder", folder), said.get("error", error)
             await process.wait()
             error = error or (await noise).decode(errors="replace").strip().rpartition("\n")[2]
+    except TimeoutError:
+        error = (
+            f"model {model!r} was not ready after {_PREPARE_WITHIN_S:.0f} s. "
+            "Download it with `hf download`, or pass a local model folder"
+        )
     finally:
         if process.returncode is None:
             process.kill()

@@ -1,4 +1,4 @@
-# Model folders: written by the workers (a model is converted once, under a lock), read by the ingresses (the
+# Model folders: written by the workers (a model is downloaded or converted once), read by the ingresses (the
 # tokenizer). Workers on several nodes need a storage class that mounts it on all of them.
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -56,6 +56,9 @@ spec:
             - configMapRef:
                 name: segue-settings
           env:
+            # Downloads go to the shared volume, where ingresses read the tokenizer and restarted workers find them.
+            - name: HF_HOME
+              value: /models/huggingface
             # The pod's name outlives the pod; its chunk directory is known by a UUID stored inside it.
             - name: SEGUE_WORKER_WORKER
               valueFrom:

@@ -14,7 +14,7 @@ from libs.service.settings import Address, ServiceSettings
 def _check_pair(value: str) -> str:
     name, separator, path = value.partition("=")
     if not (separator and name and path):
-        raise ValueError("expected NAME=PATH, such as gemma=/models/gemma-3-270m")
+        raise ValueError("expected NAME=PATH, such as smollm2=/models/smollm2")
     return value
 
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from libs.continuation.hashing import derive
 from libs.controller import protocol
 from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, GenerationRequest, PrefillCost
+from services.worker.device import explain_cuda_errors
 from services.worker.handlers import (
     Job,
     JobAdvanced,
@@ -130,6 +131,7 @@ class DeviceRuntime:
         self._loop = _loop(
             model, kv, pool, self._on_events, lanes, max_context, threads, max_jobs, serialized=serialized
         )
+        self._torch_device = model.device
         self._held: dict[Hashable, _Held] = {}
         self._sink: Sink | None = None
         self._warming: Sink | None = None
@@ -192,6 +194,10 @@ class DeviceRuntime:
 
     async def warmup(self) -> None:
         """See the module. Raises RuntimeError where the device cannot run the model."""
+        with explain_cuda_errors(self._torch_device):
+            await self._run_warmup()
+
+    async def _run_warmup(self) -> None:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         wave: set[AssignmentId] = set()
         errors: list[str] = []

@@ -24,9 +24,10 @@ from libs.service.metrics import Metrics
 from services.worker.allocator import bound_arenas
 from services.worker.assembly import Engine
 from services.worker.checkpoint.settings import CheckpointSettings
+from services.worker.device import explain_cuda_errors, kv_cache_bytes
 from services.worker.device_runtime import DeviceRuntime
 from services.worker.model.errors import ModelError
-from services.worker.model.load import LoadedModel, load
+from services.worker.model.load import LoadedModel, load, resolve_device
 from services.worker.model.source import resolve
 from services.worker.pages.pool import PagePool
 from services.worker.pages.sizing import GroupSpec, PageSizes
@@ -101,7 +102,8 @@ async def engine_of(
 ) -> ModelEngine:
     """As `model_engine`, around a model that is loaded already. Raises StartError."""
     bound_arenas()
-    compute = compute_of(settings, folder, model, masks)
+    with explain_cuda_errors(model.device):
+        compute = compute_of(settings, folder, model, masks)
     storage = await open_storage(
         _storage_settings(settings),
         kv=compute.kv,
@@ -124,7 +126,7 @@ def compute_of(
     try:
         budget = size_pages(
             layout,
-            int(settings.kv_bytes),
+            kv_cache_bytes(settings, model.device),
             settings.page,
             sequence_tokens=settings.route_tokens,
             window_slack=slack,
@@ -164,16 +166,19 @@ def compute_of(
 
 
 def _load(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
-    said = ""
+    said = ("", 0)
 
     def progress(doing: str, fraction: float) -> None:
         nonlocal said
-        if doing != said:
-            said = doing
-            log.info("preparing the model", doing=doing)
+        percent = int(fraction * 10) * 10
+        if (doing, percent) != said:
+            said = (doing, percent)
+            log.info("preparing the model", doing=doing, percent=percent)
 
+    device = resolve_device(settings.device)
     folder = resolve(settings.model, settings.cache_dir.expanduser(), progress)
-    return folder, load(folder, settings.device, settings.dtype)
+    with explain_cuda_errors(device):
+        return folder, load(folder, settings.device, settings.dtype)
 
 
 def _facts(model: LoadedModel, folder: Path, context: int) -> Model:

@@ -34,11 +34,13 @@ class WorkerSettings(ServiceSettings):
     )
 
     model: str = Field(
-        "gemma3-270m",
-        description="What to serve: gemma3-270m, tiny, a model folder, a .gguf file, or a hub id owner/name",
+        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        description="What to serve: a hub id (owner/name), a model folder, a .gguf file, or tiny (a test model)",
     )
     name: str = Field("", description="Name the model is served under; unset: the last part of its source")
-    cache_dir: Path = Field(Path("~/.cache/segue"), description="Where converted models are kept")
+    cache_dir: Path = Field(
+        Path("~/.cache/segue"), description="Folder for converted models and links to hub downloads"
+    )
     device: str = Field("auto", description="Device: auto, cpu, cuda or cuda:N")
     dtype: Literal["auto", "float32", "float16", "bfloat16"] = Field("auto", description="Number format of the model")
     threads: int = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
@@ -48,8 +50,13 @@ class WorkerSettings(ServiceSettings):
         "batched", description="How requests are computed: batched over the lanes, or serialized, one at a time"
     )
     step_tokens: int = Field(512, ge=2, le=65_536, description="Most tokens of one device step, over all lanes")
-    kv_bytes: ByteSize = Field(
-        ByteSize(1 << 30), ge=1 << 16, description="Device memory for attention state, in bytes (2GiB is fine too)"
+    kv_bytes: ByteSize | None = Field(
+        None,
+        ge=1 << 16,
+        description="KV cache size in bytes, such as 2GiB; unset: 1GiB on a CPU, by gpu_memory_utilization on a GPU",
+    )
+    gpu_memory_utilization: float = Field(
+        0.9, gt=0, le=1, description="Fraction of the GPU's memory for this worker; ignored if kv_bytes is set"
     )
     route_tokens: int = Field(
         4_096,

@@ -60,7 +60,7 @@ def test_tiny_speaks_varied_text_and_any_text_round_trips(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("name", ["./nowhere", "/no/such/folder", "~/nope", "missing.gguf", "gemma-9", "a/b/c"])
 def test_missing_models_say_what_is_there(tmp_path: Path, name: str) -> None:
-    with pytest.raises(ModelMissingError, match=r"Built in: gemma3-270m, tiny"):
+    with pytest.raises(ModelMissingError, match=r"Built in: tiny"):
         resolve(name, tmp_path, quiet)
 
 

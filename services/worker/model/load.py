@@ -87,11 +87,21 @@ def resolve_device(device: str) -> torch.device:
 
 
 def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) -> str:
-    """ "auto" to the dtype the numbers are computed in: float32 on CPU; on CUDA what the weights are stored in."""
+    """Choose the compute dtype.
+
+    "auto" means float32 on a CPU, whatever the checkpoint holds. On CUDA it means 16 bits, also for float32
+    checkpoints such as converted GGUF files.
+
+    Raises:
+        UnsupportedDeviceError: If the dtype is unknown or not supported on the device.
+    """
     if dtype == "auto":
         if device.type == "cpu":
             return "float32"
-        return {torch.float16: "float16", torch.float32: "float32"}.get(stored or torch.bfloat16, "bfloat16")
+        if stored == torch.float16:
+            return "float16"
+        # GPUs before Ampere lack bfloat16, and models that were not trained in float16 can overflow it.
+        return "bfloat16" if torch.cuda.get_device_capability(device) >= (8, 0) else "float32"
     if dtype not in DTYPES:
         raise UnsupportedDeviceError(f"dtype {dtype!r} is unknown", f"Use auto, {', '.join(DTYPES)}")
     if device.type == "cpu" and dtype != "float32":

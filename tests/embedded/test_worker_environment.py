@@ -1,0 +1,44 @@
+"""The settings and environment variables that the local cluster gives its workers."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from cli.embedded.children import ChildSpec, Supervisor
+from cli.embedded.cluster import Cluster, ClusterSpec
+
+
+def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
+    supervisor = Mock()
+    cluster = Cluster(ClusterSpec(state, workers=workers), supervisor, lambda *_: None)
+    cluster.s3_server = Mock(url="", bucket="", access_key="", secret_key="")
+    cluster.folders = {f"model-{number}": state for number in range(models)}
+    cluster._spawn_worker("worker-0", "model-0")
+    return supervisor.spawn.call_args.args[0]
+
+
+@pytest.mark.parametrize(("models", "workers", "share"), [(1, 1, 0.8), (1, 2, 0.4), (2, 2, 0.2)])
+def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share: float) -> None:
+    env = worker_spec(tmp_path, models, workers).env
+    assert env["SEGUE_WORKER_DEVICE"] == "auto"
+    assert float(env["SEGUE_WORKER_GPU_MEMORY_UTILIZATION"]) == share
+
+
+@pytest.mark.parametrize("name", ["HF_HOME", "SSL_CERT_FILE", "SEGUE_WORKER_GPU_MEMORY_UTILIZATION"])
+async def test_workers_inherit_the_users_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setenv(name, "inherited")
+    spec = replace(worker_spec(tmp_path), argv=("printenv", name), probe=None, restart=False)
+    printed = asyncio.Event()
+
+    def sink(_name: str, line: str) -> None:
+        if line == "inherited":
+            printed.set()
+
+    async with Supervisor(sink) as supervisor, asyncio.timeout(60):
+        supervisor.spawn(spec)
+        await printed.wait()

@@ -1,0 +1,86 @@
+"""Device, dtype and KV cache size decisions. CUDA's replies are stubbed, so no GPU is needed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+from transformers import LlamaConfig
+
+from libs.service.errors import StartError
+from services.worker import engine
+from services.worker.device import explain_cuda_errors, kv_cache_bytes
+from services.worker.model.descriptor import describe
+from services.worker.model.load import LoadedModel, resolve_device, resolve_dtype
+from services.worker.settings import WorkerSettings
+
+CPU, CUDA = torch.device("cpu"), torch.device("cuda")
+GIB = 1 << 30
+
+
+@pytest.mark.parametrize(("available", "expected"), [(True, CUDA), (False, CPU)])
+def test_default_device(monkeypatch: pytest.MonkeyPatch, available: bool, expected: torch.device) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: available)
+    assert resolve_device(WorkerSettings().device) == expected
+
+
+@pytest.mark.parametrize(
+    ("stored", "ampere", "turing"),
+    [
+        (torch.float32, "bfloat16", "float32"),
+        (torch.bfloat16, "bfloat16", "float32"),
+        (None, "bfloat16", "float32"),
+        (torch.float16, "float16", "float16"),
+    ],
+)
+def test_automatic_dtype(monkeypatch: pytest.MonkeyPatch, stored: torch.dtype | None, ampere: str, turing: str) -> None:
+    assert resolve_dtype("auto", CPU, stored) == "float32"
+    for capability, expected in (((8, 0), ampere), ((7, 5), turing)):
+        monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(return_value=capability))
+        assert resolve_dtype("auto", CUDA, stored) == expected
+        assert resolve_dtype("float32", CUDA, stored) == "float32"
+
+
+def test_default_kv_cache_holds_the_default_models_context() -> None:
+    settings = WorkerSettings()
+    assert settings.model == "HuggingFaceTB/SmolLM2-360M-Instruct", "update the shape below"
+    config = LlamaConfig(hidden_size=960, num_hidden_layers=32, num_attention_heads=15, num_key_value_heads=5)
+    assert kv_cache_bytes(settings, CPU) >= 1.5 * 8192 * describe(config).layout("float32").bytes_per_token
+
+
+def test_gpu_kv_cache_fits_the_workers_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    def size_gib(free: int, weights: int, **settings: object) -> float:
+        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free * GIB, 20 * GIB))
+        monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: weights * GIB)
+        return kv_cache_bytes(WorkerSettings(gpu_memory_utilization=0.4, **settings), CUDA) / GIB
+
+    assert size_gib(free=17, weights=3) == size_gib(free=10, weights=3) == 4, "start order does not matter"
+    assert size_gib(free=2, weights=3) < 2
+    assert size_gib(free=17, weights=3, kv_bytes="12GiB") == 12
+    with pytest.raises(StartError, match=r"9\.0 GiB.*8\.0 GiB.*fewer workers.*--device cpu"):
+        size_gib(free=11, weights=9)
+
+
+async def test_cuda_failure_while_loading_suggests_cpu(
+    monkeypatch: pytest.MonkeyPatch, folders: dict[str, Path]
+) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(engine, "load", Mock(side_effect=RuntimeError("CUDA error: no kernel image\nmore advice")))
+    with pytest.raises(StartError, match=r"\A.*no kernel image.*driver.*--device cpu\Z"):
+        await engine.model_engine(WorkerSettings(model=str(folders["tiny"])), Mock(), Mock())
+
+
+async def test_cuda_failure_while_allocating_suggests_cpu(
+    monkeypatch: pytest.MonkeyPatch, model: LoadedModel, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(engine, "KVStore", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
+        await engine.engine_of(WorkerSettings(kv_bytes="8MiB"), tmp_path, replace(model, device=CUDA), Mock(), Mock())
+
+
+def test_cpu_errors_pass_through() -> None:
+    with pytest.raises(RuntimeError, match=r"\Aa bug\Z"), explain_cuda_errors(CPU):
+        raise RuntimeError("a bug")
