@@ -180,24 +180,35 @@ class ObjectStore:
             after = objects[-1].key
 
     async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
-        """Every unfinished multipart upload under `prefix` by key, in pages, none of them empty. Raises StoreError."""
-        last: Upload | None = None
+        """Every unfinished multipart upload under `prefix`, in pages, none of them empty. Raises StoreError.
 
-        def page() -> tuple[tuple[Upload, ...], bool]:
+        MinIO treats a prefix as an exact key, and without a prefix it also lists other buckets' uploads. This method
+        therefore lists everything and confirms each match by its key, which works on S3 as well.
+        """
+
+        async def page(key: str, after: Upload | None) -> tuple[tuple[Upload, ...], bool]:
             # The client lists them only by a private call, and loses the marker of the next page: the last one's names.
-            found = self._client._list_multipart_uploads(
-                self.target.bucket,
-                prefix=prefix,
-                key_marker=last.key if last else None,
-                upload_id_marker=last.upload_id if last else None,
-                max_uploads=LIST_PAGE,
+            found = await self._run(
+                "uploads",
+                lambda: self._client._list_multipart_uploads(
+                    self.target.bucket,
+                    prefix=key,
+                    key_marker=after.key if after else None,
+                    upload_id_marker=after.upload_id if after else None,
+                    max_uploads=LIST_PAGE,
+                ),
             )
             return tuple(_upload(item) for item in found.uploads), bool(found.is_truncated)
 
+        last: Upload | None = None
         while True:
-            uploads, more = await self._run("uploads", page)
-            if uploads:
-                yield uploads
+            uploads, more = await page("", last)
+            confirmed: set[str] = set()
+            for key in {upload.key for upload in uploads if upload.key.startswith(prefix)}:
+                of_key, _ = await page(key, None)
+                confirmed.update(upload.upload_id for upload in of_key)
+            if matching := tuple(upload for upload in uploads if upload.upload_id in confirmed):
+                yield matching
             if not more or not uploads or uploads[-1] == last:
                 return
             last = uploads[-1]

@@ -63,6 +63,18 @@ async def test_an_old_upload_is_given_up_and_a_young_one_left(
         assert not (await collected(world))[0]
 
 
+async def test_uploads_of_other_buckets_and_prefixes_are_not_listed(
+    etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
+) -> None:
+    async with bed(etcd_server, s3_server, prefix) as world:
+        other = f"{world.bucket}-other"
+        await asyncio.to_thread(world.client.make_bucket, other)
+        await asyncio.to_thread(world.client._create_multipart_upload, other, "v1/key", {})
+        await begin(world, "elsewhere/key")
+        own = await begin(world, "v1/key")
+        assert [upload.upload_id async for page in world.catalog.store.uploads("v1/") for upload in page] == [own]
+
+
 async def test_a_store_that_hides_uploads_does_not_stop_a_collection(
     etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
