@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import grpc
+from google.protobuf import descriptor_pool
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -52,6 +53,22 @@ class _Health(health.aio.HealthServicer):  # type: ignore[misc, name-defined, un
         self._stopping.set()
 
 
+class _ReflectionPool:
+    """The default descriptor pool, extended to resolve method names as the reflection protocol requires."""
+
+    def __init__(self) -> None:
+        self._pool: Any = descriptor_pool.Default()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def FindFileContainingSymbol(self, symbol: str) -> Any:  # noqa: N802
+        try:
+            return self._pool.FindFileContainingSymbol(symbol)
+        except KeyError:
+            return self._pool.FindMethodByName(symbol).containing_service.file
+
+
 class GrpcServer:
     """Add servicers, then `start`. Not reusable after `stop`."""
 
@@ -90,7 +107,8 @@ class GrpcServer:
         """
         self._listen = listen or self._listen
         await self.set_serving(False)
-        reflection.enable_server_reflection((*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
+        names, pool = (*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), cast(Any, _ReflectionPool())
+        reflection.enable_server_reflection(names, self._server, pool)
         credentials = self._transport.server_credentials()
         try:
             if credentials is None:

@@ -213,6 +213,18 @@ async def test_reflection_lists_the_services() -> None:
         assert names == {"test.Faulty", "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
 
 
+@pytest.mark.parametrize(
+    ("symbol", "known"), [("Health", True), ("Health.Check", True), ("Health.Missing", False), ("Missing.Check", False)]
+)
+async def test_reflection_resolves_services_and_methods(symbol: str, known: bool) -> None:
+    async with connected() as channel:
+        call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=5)
+        await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol=f"grpc.health.v1.{symbol}"))
+        reply = await call.read()
+        call.cancel()
+        assert reply.WhichOneof("message_response") == ("file_descriptor_response" if known else "error_response")
+
+
 async def test_port_in_use() -> None:
     async with served() as first:
         with pytest.raises(BindError, match=rf"127\.0\.0\.1:{first.port}.*choose another"):
