@@ -1,6 +1,7 @@
 # Catalog, routers, ingresses and workers. To be given: etcd, an S3 store and two Secrets; see docs/deploy.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+namespace: segue
 labels:
   - pairs:
       app.kubernetes.io/part-of: segue

@@ -1,6 +1,6 @@
 # A worker: one model on one device. Built from the repository's root:
 #   docker build -f services/worker/Dockerfile -t segue-worker:0.0.1 .
-# For NVIDIA GPUs: --build-arg TORCH=cuda -t segue-worker:0.0.1-cuda (several GB; the driver comes from the node).
+# For NVIDIA GPUs: --build-arg TORCH=cuda -t segue-worker-cuda:0.0.1 (several GB; the driver comes from the node).
 FROM python:3.11-slim AS build
 WORKDIR /src
 RUN python -m venv /venv

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.k8s_check import ROOT, check, folders, main
+from tools.k8s_check import ROOT, check, folders, main, render
 
 
 def test_base_and_every_overlay_are_whole(capsys: pytest.CaptureFixture[str]) -> None:
@@ -40,3 +40,20 @@ def test_misspelt_setting_in_a_file_is_a_problem(tmp_path: Path) -> None:
     settings.write_text(settings.read_text() + "SEGUE_WORKER_LANE=4\n")
     _, found = check(tmp_path / "k8s" / "base")
     assert any("SEGUE_WORKER_LANE" in problem for problem in found)
+
+
+@pytest.mark.parametrize("folder", folders(), ids=lambda folder: folder.name)
+def test_objects_are_in_the_namespace_of_the_documented_secrets(folder: Path) -> None:
+    assert {one["metadata"].get("namespace") for one in render(folder) if one["kind"] != "Namespace"} == {"segue"}
+
+
+@pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../cuda", "segue-worker-cuda")])
+def test_documented_overlay_selects_the_worker_image_for_its_device(tmp_path: Path, base: str, image: str) -> None:
+    page = (ROOT / "docs" / "deploy.md").read_text()
+    example = page.partition("```yaml\n")[2].partition("```")[0]
+    overlay = shutil.copytree(ROOT / "k8s", tmp_path / "k8s") / "overlays" / "mine"
+    overlay.mkdir()
+    (overlay / "kustomization.yaml").write_text(example.replace("../../base", base))
+    (worker,) = (one for one in render(overlay) if one["kind"] == "StatefulSet")
+    assert worker["spec"]["template"]["spec"]["containers"][0]["image"] == f"YOUR-REGISTRY/{image}:0.0.1"
+    assert f"-t {image}:0.0.1" in page.replace("$service", "worker"), "the page must say how to build that image"

@@ -4,8 +4,9 @@ kind: Kustomization
 resources:
   - ../../base
 images:
+  # A separate name rather than a tag, so that an overlay which sets `newTag` cannot select the CPU build by accident.
   - name: segue-worker
-    newTag: 0.0.1-cuda
+    newName: segue-worker-cuda
 configMapGenerator:
   - name: segue-settings
     behavior: merge
