@@ -14,7 +14,7 @@ from libs.continuation.chain import node_hash
 from libs.controller.protocol import AssignmentId
 from services.worker.handlers import PageCopy
 from services.worker.pages.errors import PageStateError
-from services.worker.pages.frames import Frames, PageState
+from services.worker.pages.frames import Frames, PageState, pop_lowest
 from services.worker.pages.residency import Match, ResidencyIndex
 from services.worker.pages.route import UNMAPPED, Reservation, Route
 from services.worker.pages.sizing import GroupSpec, PageSizes
@@ -124,7 +124,7 @@ class Books:
             for page in table[start:]:
                 self.map(route, g, page)
             if rest:
-                target = reservation.spare[g].pop()
+                target = pop_lowest(reservation.spare[g])
                 self.map(route, g, target)
                 table.append(target)
                 reservation.copies.append(PageCopy(group.name, source.tables[g][full], target, rest))
@@ -184,7 +184,7 @@ class Books:
         route = reservation.route
         for g, group in enumerate(self.groups):
             if not group.window:
-                # Taken in the order of ids where they are free in that order: neighbouring pages are one copy.
+                reservation.spare[g].sort()  # see pop_lowest
                 for page in reservation.spare[g]:
                     self.map(route, g, page)
                 route.tables[g] += reservation.spare[g]
@@ -204,7 +204,7 @@ class Books:
                 raise PageStateError(self.groups[g].name, -1, f"{reservation.key} ran out of reserved pages at {end}")
         ahead = min(sizes.chunk // sizes.page, sizes.pages(reservation.budget_end) - len(table))
         for _ in range(min(max(need, ahead), len(spare))):
-            page = spare.pop()
+            page = pop_lowest(spare)
             self.map(route, g, page)
             table.append(page)
         return True

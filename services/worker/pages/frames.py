@@ -14,6 +14,7 @@ Not thread-safe: the pool's lock protects it.
 from __future__ import annotations
 
 import enum
+import heapq
 
 from libs.controller.protocol import Pages
 from services.worker.pages.errors import PageStateError
@@ -44,6 +45,12 @@ _ALLOWED = frozenset(
 )
 
 
+def pop_lowest(pages: list[int]) -> int:
+    """Remove and return the lowest page id, so that page tables form ascending runs that are copied in one transfer."""
+    pages.sort(reverse=True)
+    return pages.pop()
+
+
 class Frames:
     """Pages 0 … total - 1 of one group."""
 
@@ -57,8 +64,8 @@ class Frames:
         self.blockers = [0] * total
         self.counts = [total, 0, 0, 0, 0]
         self.evictable = 0
-        # A stack: pages freed last are used first, while they are warm in the device's cache.
-        self._free = list(range(total - 1, -1, -1))
+        # A min-heap: ascending consecutive pages are copied in one transfer, whatever order they were freed in.
+        self._free = list(range(total))
 
     @property
     def free(self) -> int:
@@ -66,11 +73,11 @@ class Frames:
         return self.counts[PageState.FREE]
 
     def take(self, count: int) -> list[int]:
-        """`count` free pages, now reserved. The caller has checked that there are enough."""
+        """The `count` lowest free pages, ascending, now reserved. The caller has checked that there are enough."""
         if count > len(self._free):
             raise PageStateError(self.group, -1, f"{count} pages taken, {len(self._free)} are free")
         # As `move` would, but thousands at once: a reservation is made while decode goes on.
-        pages, states = [self._free.pop() for _ in range(count)], self.states
+        pages, states = [heapq.heappop(self._free) for _ in range(count)], self.states
         for page in pages:
             if states[page] is not PageState.FREE:
                 raise PageStateError(self.group, page, f"is {states[page].name.lower()} and in the free list")
@@ -84,7 +91,7 @@ class Frames:
         if self.refs[page] or self.pins[page]:
             raise PageStateError(self.group, page, f"freed with {self.refs[page]} references, {self.pins[page]} pins")
         self.move(page, PageState.FREE)
-        self._free.append(page)
+        heapq.heappush(self._free, page)
 
     def move(self, page: int, state: PageState) -> None:
         """Changes the state; raises PageStateError for a change that the life of a page does not have."""

@@ -14,7 +14,7 @@ from libs.controller.catalog_facts import Node
 from services.worker.handlers import GroupPages, NodeFill
 from services.worker.pages.books import Books
 from services.worker.pages.errors import PageStateError
-from services.worker.pages.frames import PageState
+from services.worker.pages.frames import PageState, pop_lowest
 from services.worker.pages.route import UNMAPPED, Reservation
 
 
@@ -91,7 +91,7 @@ class Restores:
         del table[last:]
         for index in range(first, last):
             if table[index] == UNMAPPED:
-                table[index] = held.spare[g].pop()
+                table[index] = pop_lowest(held.spare[g])
                 self._books.map(route, g, table[index])
 
     def _load(self, held: Reservation, g: int, first: int, node: Node) -> Iterator[GroupPages]:
