@@ -66,24 +66,54 @@ class DirectoryFiles:
     def __init__(self, root: Path) -> None:
         self.root = root
         self._tmp, self._quarantine = root / "tmp", root / "quarantine"
+        self._lock = -1
         try:
-            for folder in (root, self._tmp, self._quarantine):
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = os.open(root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._create_and_lock()
+            self.node = self._node()
+            for leftover in self._tmp.iterdir():
+                leftover.unlink(missing_ok=True)
         except OSError as error:
+            self.close()
             raise DirectoryError(
                 f"chunk directory {root} cannot be used ({error.strerror})", remedy="give a writable folder"
             ) from error
+
+    def intact(self) -> bool:
+        """Whether the lock, the UUID and the working folders are still in place."""
+        return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._quarantine, self.root / "node")))
+
+    def recreate(self) -> None:
+        """Restore what `intact` checks. The UUID stays the same, because the worker is registered under it.
+
+        Raises:
+            DirectoryInUseError: If another process has taken the directory in the meantime.
+            OSError: If the directory cannot be written.
+        """
+        self._create_and_lock()
+        self._write_node(self.node)
+
+    def _holds_lock(self) -> bool:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return os.path.samestat(os.fstat(self._lock), (self.root / "lock").stat())
         except OSError:
-            os.close(self._lock)
+            return False
+
+    def _create_and_lock(self) -> None:
+        for folder in (self.root, self._tmp, self._quarantine):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._holds_lock():
+            return
+        lock = os.open(self.root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(lock)
             raise DirectoryInUseError(
-                f"chunk directory {root} is used by another process", remedy="give each worker a directory of its own"
+                f"chunk directory {self.root} is used by another process",
+                remedy="give each worker a directory of its own",
             ) from None
-        self.node = self._node()
-        for leftover in self._tmp.iterdir():
-            leftover.unlink(missing_ok=True)
+        self.close()
+        self._lock = lock
 
     def close(self) -> None:
         """Gives the lock back. Idempotent."""
@@ -97,9 +127,16 @@ class DirectoryFiles:
             return str(uuid.UUID(path.read_text().strip()))
         except (FileNotFoundError, ValueError):
             made = str(uuid.uuid4())
-        self.write_temporary([memoryview(made.encode())]).replace(path)
-        sync_folder(self.root)
+        self._write_node(made)
         return made
+
+    def _write_node(self, node: str) -> None:
+        self.write_temporary([memoryview(node.encode())]).replace(self.root / "node")
+        sync_folder(self.root)
+
+    def exists(self, key: ObjectKey) -> bool:
+        """Whether the object's file is there and readable. Never raises."""
+        return os.access(self.path(key), os.R_OK)
 
     def path(self, key: ObjectKey) -> Path:
         return self.root / key.text
@@ -159,7 +196,8 @@ class DirectoryFiles:
         except FileNotFoundError:
             return
         except OSError:
-            path.unlink(missing_ok=True)
+            with suppress(OSError):  # a damaged file that stays is rejected again after a restart
+                path.unlink()
         self._prune(path.parent)
 
     def _prune(self, folder: Path) -> None:

@@ -8,15 +8,20 @@ middle of a write is the same case, found later: the tier then rests for a while
 
 Damaged files are moved to the quarantine, never served again, and `on_gone` tells whoever keeps the replica facts;
 evicted and vanished files likewise. `on_gone` is called from any thread and without the lock.
+
+The directory may be emptied or deleted while in use: the next write or failed read recreates it and forgets the lost
+files. Tier methods report disk errors as `TierError`, never as `OSError`, so callers carry on with other tiers.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -35,6 +40,9 @@ from libs.chunks.tier import Held, Parts, Stored, TierKind, Transfer, size_of
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 
+_LOG = logging.getLogger(__name__)
+
+_WARN_EVERY_S = 300.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _GUESS = Price(latency_ms=0.5, bytes_per_ms=800_000)
 _RELOAD = Price(latency_ms=5.0, bytes_per_ms=200_000)
@@ -60,7 +68,9 @@ class DirectoryCounts:
     refused_full: int = _counter("Files not taken because the cap or the disk was full")
     disk_full: int = _counter("Writes that ran into a full disk")
     quarantined: int = _counter("Damaged files moved aside")
-    vanished: int = _counter("Files that were gone when they were to be read")
+    vanished: int = _counter("Files that were deleted from outside or became unreadable")
+    recreated: int = _counter("Times the chunk directory was recreated after being emptied or deleted")
+    io_errors: int = _counter("Disk operations that failed for a reason other than a full disk")
     leftovers: int = _counter("Files without a valid name found at start and moved aside")
 
 
@@ -97,6 +107,7 @@ class LocalDirectory:
         self._written = threading.Condition(self._lock)
         self._writing: set[ObjectKey] = set()
         self._resting_until = 0.0
+        self._next_warning = 0.0
         self._closed = False
         self.counts = DirectoryCounts(cap_bytes=cap)
         self._load()
@@ -138,6 +149,49 @@ class LocalDirectory:
         self._tell(gone)
         self._gauge()
 
+    def _recover(self) -> None:
+        """Forget files that were deleted from outside, and recreate the directory if necessary.
+
+        Raises:
+            DirectoryError: If the directory cannot be recreated. The next write tries again.
+        """
+        # Scan without the lock, which lookups need; each miss is confirmed under it.
+        missing = [key for key in self.objects() if not self._files.exists(key)]
+        lost: list[Entry] = []
+        root = self._files.root
+        try:
+            with self._lock:
+                if self._closed:
+                    return
+                for key in missing:
+                    entry = self._index.get(key)
+                    if entry is not None and not self._files.exists(key):
+                        lost.append(entry)
+                        if self._index.take_out(entry):
+                            self._index.gone(entry)
+                self.counts.vanished += len(lost)
+                self._gauge()
+                if not self._files.intact():
+                    self._files.recreate()
+                    self.counts.recreated += 1
+                    _LOG.warning("chunk directory %s was emptied or deleted; recreated it", root)
+                elif lost:
+                    _LOG.warning("files were deleted from chunk directory %s; dropped them from the index", root)
+        except (OSError, DirectoryError) as error:
+            self._note_io_error(error)
+            raise DirectoryError(
+                f"chunk directory {root} cannot be recreated ({error})", remedy="check the disk"
+            ) from error
+        finally:
+            self._tell(lost)
+
+    def _note_io_error(self, error: Exception) -> None:
+        """Count a disk error. A broken disk fails every operation, so the warning is rate-limited."""
+        self.counts.io_errors += 1
+        if (now := time.monotonic()) >= self._next_warning:
+            self._next_warning = now + _WARN_EVERY_S
+            _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
+
     # ---------------------------------------------------------------------------------------------------------- reading
 
     def probe(self, size: int = 8 << 20) -> None:
@@ -168,6 +222,11 @@ class LocalDirectory:
         try:
             mapped = self._files.map(key)
         except OSError as error:
+            if isinstance(error, FileNotFoundError):
+                with suppress(DirectoryError):
+                    self._recover()
+            else:
+                self._note_io_error(error)
             self._release(entry, vanished=True)
             raise MissingObjectError(
                 f"{key.text} cannot be opened ({error.strerror})", remedy="take another source"
@@ -202,6 +261,8 @@ class LocalDirectory:
     def put(self, key: ObjectKey, parts: Parts, *, within: float) -> Stored:
         """See `Tier.put`. Returns after the file and its folder are synced."""
         size = size_of(parts)
+        if not self._files.intact() or (self.stat(key, within=within) is not None and not self._files.exists(key)):
+            self._recover()
         with self._lock:
             if not self._written.wait_for(lambda: key not in self._writing, within):
                 raise SlowTierError(f"{key.text} is being written by another thread", remedy="check the disk")
@@ -230,24 +291,32 @@ class LocalDirectory:
                 self.counts.written_bytes += size
                 self._gauge()
         except BaseException as error:
-            temporary.unlink(missing_ok=True)
+            with suppress(OSError):
+                temporary.unlink()
             self._abandon(key, size)
             if isinstance(error, OSError):
                 raise self._write_failed(key, size, error) from error
             raise
-        for folder in changed:
-            sync_folder(folder)
+        try:
+            for folder in changed:
+                sync_folder(folder)
+        except OSError as error:
+            self.remove(key, within=within)
+            raise self._write_failed(key, size, error) from error
         return Stored(size, created=True)
 
-    def _reserve(self, key: ObjectKey, size: int) -> tuple[list[Entry], TierFullError | None]:
+    def _reserve(self, key: ObjectKey, size: int) -> tuple[list[Entry], DirectoryError | TierFullError | None]:
         """Takes room for a file, evicting others, which are returned; or says why there is none."""
         if time.monotonic() < self._resting_until or size > self.cap:
             why = "it exceeds the cap" if size > self.cap else "the disk was full a moment ago"
             return [], self._refused(key, size, why)
         gone = self._evict_down_to(self.cap - size)
-        while (lacking := not self._disk_has(size)) and (entry := self._index.victim()) is not None:
-            self._evict(entry)
-            gone.append(entry)
+        try:
+            while (lacking := not self._disk_has(size)) and (entry := self._index.victim()) is not None:
+                self._evict(entry)
+                gone.append(entry)
+        except OSError as error:
+            return gone, self._unwritable(key, error)
         if lacking or self.used + size > self.cap:
             self._gauge()
             return gone, self._refused(key, size, "nothing more can be evicted")
@@ -279,9 +348,13 @@ class LocalDirectory:
             remedy="raise the directory's cap, or free disk space",
         )
 
+    def _unwritable(self, key: ObjectKey, error: OSError) -> DirectoryError:
+        self._note_io_error(error)
+        return DirectoryError(f"{key.text} cannot be written ({error.strerror})", remedy="check the disk")
+
     def _write_failed(self, key: ObjectKey, size: int, error: OSError) -> DirectoryError | TierFullError:
         if error.errno not in _FULL_ERRORS:
-            return DirectoryError(f"{key.text} cannot be written ({error.strerror})", remedy="check the disk")
+            return self._unwritable(key, error)
         with self._lock:
             self.counts.disk_full += 1
             self._resting_until = time.monotonic() + self._rest_s
@@ -333,7 +406,10 @@ class LocalDirectory:
     def _drop(self, entry: Entry) -> None:
         """Unlinks a file that was taken out. A newer file may lie under the same key: then that one stays."""
         if entry.key not in self._index and not self._closed:
-            self._files.unlink(entry.key)
+            try:
+                self._files.unlink(entry.key)
+            except OSError as error:
+                self._note_io_error(error)
         self._index.gone(entry)
         self._gauge()
 
