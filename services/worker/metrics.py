@@ -21,7 +21,7 @@ def _gauge(about: str) -> int:
 class PageGauges:
     """Pages of one layer group by state."""
 
-    total: int = _gauge("Pages the device holds")
+    capacity: int = _gauge("Pages the device holds")
     free: int = _gauge("Free pages")
     reserved: int = _gauge("Pages promised to an assignment and not yet filled")
     loading: int = _gauge("Pages being filled by a restore")
@@ -38,7 +38,7 @@ class LoadGauges:
     decoding: int = _gauge("Assignments decoding")
     waiting: int = _gauge("Assignments waiting for a lane")
     parked: int = _gauge("Of them, waiting for a prefix that another one is computing")
-    queue_ms: int = _gauge("Predicted wait of a new assignment for a lane, ms")
+    queue_seconds: float = _gauge("Predicted wait of a new assignment for a lane")
     tunnels: int = _gauge("Tunnels of routers")
     listed: int = _gauge("1 while the worker's lease in the catalog holds, as far as it knows")
 
@@ -65,8 +65,8 @@ def export(metrics: Metrics, worker: Worker) -> None:
         found = worker.interpreter.load()
         tunnels = worker.attach.registry.snapshot().tunnels
         listed = int(worker.registration.listed)
-        parked, queue_ms = len(worker.interpreter.parking), round(found.queue_ms)
-        yield (), LoadGauges(found.active, found.decoding, found.waiting, parked, queue_ms, tunnels, listed)
+        parked, queue_s = len(worker.interpreter.parking), found.queue_ms / 1_000
+        yield (), LoadGauges(found.active, found.decoding, found.waiting, parked, queue_s, tunnels, listed)
 
     metrics.export_each("pages", PageGauges, pages, labels=("group",))
     metrics.export_each("", LoadGauges, load)
