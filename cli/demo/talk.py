@@ -25,6 +25,19 @@ class TierShare(BaseModel):
     bytes: int
 
 
+class AttemptDetail(BaseModel):
+    """One attempt that delivered tokens: an entry of `segue.attempt_details`."""
+
+    worker: str
+    resumed_at: int
+    tier: str
+    cached_tokens: int
+    restored_tokens: int
+    computed_tokens: int
+    predicted_ttft_ms: float
+    ttft_ms: float
+
+
 class Served(BaseModel):
     """The `segue` object of an answer."""
 
@@ -44,6 +57,7 @@ class Served(BaseModel):
     restored_by_tier: dict[str, TierShare]
     prompt_token_ids: list[int]
     token_ids: list[int]
+    attempt_details: list[AttemptDetail] = []
 
 
 class StreamBrokenError(RuntimeError):

@@ -67,7 +67,6 @@ class PolicyKnobs:
     fixed_bound_ms: float = 100.0  # more than that, and than a first token's own time, is not believed
     cost_share: float = 0.05  # of what is believed of a worker's costs that a heartbeat replaces; more of the first few
     overload_queue_ms: float = 5_000.0  # a predicted queue above this freezes the corrections
-    prefill_budget_tokens: int = 512  # prompt tokens of one iteration, for the stretch of prefill while lanes decode
     settle_ms: float = 10.0  # a heartbeat this long after an acceptance contains the assignment
     default_prefill_ms_per_token: float = 1.0  # of a worker that has measured nothing yet
     default_first_token_ms: float = 50.0

@@ -379,6 +379,7 @@ class Heartbeat:
     gone: tuple[Gone, ...] = ()
     snapshot: bool = False
     bytes_per_token: int = 0
+    step_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,6 +427,21 @@ class CancelRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class AttemptReport:
+    """What one attempt cost up to its first token. Its input is the prompt plus `resumed_at` generated tokens."""
+
+    attempt: int
+    worker: str
+    epoch: int
+    resumed_at: int
+    tier: Tier
+    usage: Usage
+    timings: Timings
+    predicted_ttft_ms: float
+    ttft_ms: float
+
+
+@dataclass(frozen=True, slots=True)
 class TokensDelivery:
     """New tokens of variant `fingerprint`; `index` among all generated tokens of the request."""
 
@@ -435,11 +451,12 @@ class TokensDelivery:
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
     fingerprint: str = ""
+    started: tuple[AttemptReport, ...] = ()  # one entry with an attempt's first tokens
 
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """How a request was served: `tier` by the first attempt that delivered, the rest by the last attempt."""
+    """How a request was served: tier, timings and prediction describe the first attempt that delivered."""
 
     worker: str = ""
     workers: tuple[str, ...] = ()

@@ -28,6 +28,7 @@ from libs.controller.errors import ControllerBugError
 from libs.controller.fences import RouterFence
 from libs.controller.protocol import (
     AssignmentId,
+    AttemptReport,
     Cancel,
     CancelledDelivery,
     DeclineReason,
@@ -297,14 +298,16 @@ class RouterMachine(RouterActions):
         attempt = must_have(state)
         if state.phase is Phase.OFFERED:
             self._accept(state)
+        started: tuple[AttemptReport, ...] = ()
         if attempt.first_delta_ms is None:
             attempt.first_delta_ms = self._now - attempt.offered_ms
             attempt.timings = delta.timings
+            started = (attempt.report(delta.index, delta.usage, attempt.first_delta_ms),)
             state.spent, state.avoid = 0, ()  # progress
         if state.usage_base is None:
             state.usage_base = delta.usage
             state.fingerprint = attempt.candidate.fingerprint
-            state.tier = attempt.candidate.tier
+            state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
         attempt.usage = delta.usage
@@ -321,6 +324,7 @@ class RouterMachine(RouterActions):
                     delta.logprobs,
                     state.usage(),
                     attempt.candidate.fingerprint,
+                    started,
                 ),
             )
         )

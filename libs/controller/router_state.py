@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from libs.controller.fair_queue import Waiter
 from libs.controller.protocol import (
     AssignmentId,
+    AttemptReport,
     Candidate,
     FinishReason,
     GenerationRequest,
@@ -36,6 +37,28 @@ class Attempt:
     first_delta_ms: float | None = None  # after the offer
     usage: Usage = NO_USAGE
     timings: Timings = NO_TIMINGS
+
+    def report(self, resumed_at: int, usage: Usage, ttft_ms: float) -> AttemptReport:
+        """Describe the attempt, given the index, usage and delay of its first delta."""
+        return AttemptReport(
+            attempt=self.assignment.attempt,
+            worker=self.candidate.worker,
+            epoch=self.candidate.epoch,
+            resumed_at=resumed_at,
+            tier=_tier_used(self.candidate.tier, usage),
+            usage=usage,
+            timings=self.timings,
+            predicted_ttft_ms=self.candidate.ttft_ms,
+            ttft_ms=ttft_ms,
+        )
+
+
+def _tier_used(planned: Tier, usage: Usage) -> Tier:
+    """The farthest tier that supplied cached tokens. A planned restore may fail, fall back or prove unnecessary."""
+    if not usage.cached_tokens:
+        return Tier.NONE
+    on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU
+    return max((part.tier for part in usage.restored_by_tier if part.tokens), default=on_device)
 
 
 @dataclass(slots=True)
@@ -80,7 +103,7 @@ class RequestState:
     # what the requester is told
     usage_base: Usage | None = None  # of the first attempt that delivered
     workers: tuple[str, ...] = ()
-    tier: Tier = Tier.UNSPECIFIED
+    first: Attempt | None = None  # the first attempt that delivered
 
     @property
     def admitted(self) -> bool:
@@ -134,14 +157,16 @@ class RequestState:
         attempt = self.last
         if attempt is None:
             return Served()
+        first = self.first or attempt
+        planned = first.candidate.tier
         return Served(
             worker=attempt.candidate.worker,
             workers=self.workers,
             epoch=attempt.candidate.epoch,
             attempts=self.attempt_number,
-            tier=self.tier if self.tier is not Tier.UNSPECIFIED else attempt.candidate.tier,
-            timings=attempt.timings,
-            predicted_ttft_ms=attempt.candidate.ttft_ms,
+            tier=planned if self.usage_base is None else _tier_used(planned, self.usage_base),
+            timings=first.timings,
+            predicted_ttft_ms=first.candidate.ttft_ms,
         )
 
     def decision(self) -> Decision:

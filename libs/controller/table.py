@@ -24,6 +24,7 @@ Flags = npt.NDArray[np.bool_]
 Ints = npt.NDArray[np.int64]
 Hashes = npt.NDArray[np.uint64]
 Places8 = npt.NDArray[np.int8]
+_PrefillTerms = tuple[tuple[PrefillCost, ...], float, int, float]  # costs, decode step ms, step tokens, correction
 
 # Rows. Costs as they are believed: with their corrections. Times in ms; pages of the largest layer group.
 IDLE_AT, FIRST = range(2)  # on the router's clock; the first decode step and the way, less what is fixed (`fixed`)
@@ -95,7 +96,7 @@ class Table:
         self._models: list[tuple[str, ...]] = []  # by slot
         self._prefill: dict[int, Floats] = {}  # up to this context: ms a token
         self._edges: list[int] = []  # its keys, ascending
-        self._terms: list[tuple[tuple[PrefillCost, ...], float, float]] = []  # by slot: costs, decode step, correction
+        self._terms: list[_PrefillTerms] = []  # by slot
 
     @property
     def rows(self) -> Floats:
@@ -146,7 +147,7 @@ class Table:
             self._grow()
         while slot >= len(self._models):
             self._models.append(())
-            self._terms.append(((), 0.0, 1.0))
+            self._terms.append(((), 0.0, 0, 1.0))
             self.columns.append([])
             self.orders.append(())
         self.size = max(self.size, slot + 1)
@@ -180,7 +181,7 @@ class Table:
         if self._models[slot] != heartbeat.models:
             self._serve(slot, heartbeat.models)
             self._hashes[slot] = name_hash(heartbeat.worker)
-        self._price(slot, view.prefill, step_ms, correction.prefill)
+        self._price(slot, view.prefill, step_ms, heartbeat.step_tokens, correction.prefill)
 
     def clear(self, slot: int) -> None:
         """The slot is free."""
@@ -198,8 +199,8 @@ class Table:
             self._serving.setdefault(fingerprint, np.zeros(self._rows.shape[1], np.bool_))[slot] = True
         self._models[slot] = models
 
-    def _price(self, slot: int, table: tuple[PrefillCost, ...], step_ms: float, ratio: float) -> None:
-        terms = self._terms[slot] = (table, step_ms, ratio)
+    def _price(self, slot: int, table: tuple[PrefillCost, ...], step_ms: float, step_tokens: int, ratio: float) -> None:
+        terms = self._terms[slot] = (table, step_ms, step_tokens, ratio)
         for bucket in table:
             if bucket.up_to_tokens not in self._prefill and len(self._edges) < _EDGES:
                 self._edge(bucket.up_to_tokens)
@@ -213,11 +214,10 @@ class Table:
         column[: len(self._terms)] = [self._per_token(terms, edge) for terms in self._terms]
         self._prefill[edge] = column
 
-    def _per_token(self, terms: tuple[tuple[PrefillCost, ...], float, float], context: int) -> float:
-        table, step_ms, ratio = terms
+    def _per_token(self, terms: _PrefillTerms, context: int) -> float:
+        table, step_ms, step_tokens, ratio = terms
         # Lanes decode in each of its iterations; in the last one that is the first token's time.
-        budget = max(1, self.knobs.prefill_budget_tokens)
-        stretch_ms = step_ms * ((context - 1) // budget) / context
+        stretch_ms = step_ms * ((context - 1) // step_tokens) / context if step_tokens else 0.0
         return (prefill_cost(table, context, self.knobs) + stretch_ms) * ratio
 
     def _last(self) -> Floats:

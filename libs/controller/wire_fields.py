@@ -55,6 +55,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Submission: router_pb2.GenerateRequest,
     protocol.CancelRequest: router_pb2.CancelRequest,
     protocol.TokensDelivery: router_pb2.TokensDelivery,
+    protocol.AttemptReport: router_pb2.AttemptReport,
     protocol.Served: router_pb2.Served,
     protocol.CompletedDelivery: router_pb2.CompletedDelivery,
     protocol.ErrorDelivery: router_pb2.ErrorDelivery,

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from libs.contracts.segue.v1.common_pb2 import FinishReason, GenerationRequest, Usage
-from libs.contracts.segue.v1.router_pb2 import GenerateRequest, TokensDelivery
+from libs.contracts.segue.v1.router_pb2 import AttemptReport, GenerateRequest, TokensDelivery
 
 
 class DeliveryGapError(Exception):
@@ -19,12 +19,17 @@ class DeliveryGapError(Exception):
 
 
 class Progress:
-    """One request. `delivered` are the tokens taken, in order."""
+    """One request. `delivered` are the tokens taken, in order.
+
+    `attempts` are the attempts that delivered them, numbered across all routers.
+    """
 
     def __init__(self, request: GenerationRequest) -> None:
         """`request` as first submitted: output_start = len(tokens)."""
         self._request = request
         self.delivered: list[int] = []
+        self.attempts: list[AttemptReport] = []
+        self._attempts_at_lost_routers = 0
         self._usage: Usage | None = None
         self._settled = False
         self._fingerprint = ""
@@ -61,6 +66,11 @@ class Progress:
         self.delivered += new
         if new:
             self._fingerprint = delivery.fingerprint
+            for report in delivery.started:
+                renumbered = AttemptReport()
+                renumbered.CopyFrom(report)
+                renumbered.attempt += self._attempts_at_lost_routers
+                self.attempts.append(renumbered)
         return new
 
     def note_usage(self, usage: Usage) -> None:
@@ -71,6 +81,8 @@ class Progress:
     def router_lost(self) -> None:
         """From here on usage of another router is that of a resumed prompt, which is not what the client asked."""
         self._settled = bool(self.delivered)
+        if self.attempts:
+            self._attempts_at_lost_routers = self.attempts[-1].attempt
 
     @property
     def ended(self) -> FinishReason | None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, Literal
 
-from libs.contracts.segue.v1.common_pb2 import Tier
+from libs.contracts.segue.v1.common_pb2 import Tier, Usage
+from libs.contracts.segue.v1.router_pb2 import AttemptReport
 from services.ingress.generation import Generated
 
 Json = dict[str, Any]
@@ -82,42 +84,63 @@ def served(generated: Sequence[Generated], with_ids: bool) -> Json | list[Json]:
 
 
 def _served(one: Generated, with_ids: bool) -> Json:
-    read, by = one.outcome.usage, one.outcome.served
+    attempts = one.outcome.attempts
     told: Json = {
         "request_id": one.choice.request.request_id,
         "routers": one.outcome.routers,
         "ttft_ms": round(one.ttft_ms, 3),
         "total_ms": round(one.total_ms, 3),
         "prompt_tokens": one.prompt_tokens,
+        **_token_counts(one.outcome.usage or Usage()),
         "cached_tokens": one.cached_tokens,
-        "restored_tokens": read.restored_tokens if read is not None else 0,
-        "computed_tokens": read.computed_tokens if read is not None else 0,
-        "restored_by_tier": {
-            tier_name(part.tier): {"tokens": part.tokens, "bytes": part.bytes}
-            for part in (read.restored_by_tier if read is not None else ())
-        },
         "spliced_tokens": one.choice.spliced,
     }
-    if by is not None:
-        times = by.timings
+    if attempts:
+        details, last = [_attempt(report) for report in attempts], attempts[-1]
         told |= {
-            "worker": by.worker,
-            "workers": list(by.workers),
-            "epoch": by.epoch,
-            "attempts": by.attempts,
-            "tier": tier_name(by.tier),
-            "predicted_ttft_ms": round(by.predicted_ttft_ms, 3),
-            "timings": {
-                "queue_ms": round(times.queue_ms, 3),
-                "restore_ms": round(times.restore_ms, 3),
-                "prefill_ms": round(times.prefill_ms, 3),
-                "first_token_ms": round(times.first_token_ms, 3),
-                "ttft_ms": round(times.ttft_ms, 3),
-            },
+            "worker": last.worker,
+            "workers": [worker for worker, _ in groupby(report.worker for report in attempts)],
+            "epoch": last.epoch,
+            "attempts": last.attempt,
+            # Like ttft_ms and the token counts, these describe how the first token was produced.
+            **{name: details[0][name] for name in ("tier", "predicted_ttft_ms", "timings")},
+            "attempt_details": details,
         }
     if with_ids:
         told |= {"prompt_token_ids": list(one.choice.prompt_ids), "token_ids": one.choice.text.ids}
     return told
+
+
+def _attempt(report: AttemptReport) -> Json:
+    times = report.timings
+    return {
+        "attempt": report.attempt,
+        "worker": report.worker,
+        "epoch": report.epoch,
+        "resumed_at": report.resumed_at,
+        "tier": tier_name(report.tier),
+        **_token_counts(report.usage),
+        "predicted_ttft_ms": round(report.predicted_ttft_ms, 3),
+        "ttft_ms": round(report.ttft_ms, 3),
+        "timings": {
+            "queue_ms": round(times.queue_ms, 3),
+            "restore_ms": round(times.restore_ms, 3),
+            "prefill_ms": round(times.prefill_ms, 3),
+            "first_token_ms": round(times.first_token_ms, 3),
+            "ttft_ms": round(times.ttft_ms, 3),
+        },
+    }
+
+
+def _token_counts(counts: Usage) -> Json:
+    return {
+        "cached_tokens": counts.cached_tokens,
+        "restored_tokens": counts.restored_tokens,
+        "computed_tokens": counts.computed_tokens,
+        "restored_by_tier": {
+            tier_name(part.tier): {"tokens": part.tokens, "bytes": part.bytes} for part in counts.restored_by_tier
+        },
+    }
 
 
 def tier_name(tier: Tier) -> str:

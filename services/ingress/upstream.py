@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from libs.contracts.segue.v1.common_pb2 import FinishReason, GenerationRequest, Usage
-from libs.contracts.segue.v1.router_pb2 import AttachMessage, CancelRequest, Delivery, Served
+from libs.contracts.segue.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, Delivery
 from libs.service.logs import get_logger
 from libs.tunnel import (
     ChannelFullError,
@@ -49,8 +49,6 @@ Take = Callable[[Sequence[int]], Awaitable[bool]]
 
 # The router is told the deadline too; its own word, with usage, comes first.
 _DEADLINE_SLACK_S = 0.5
-# How long a caller that wants no more waits for the router to say how it was served: one round trip, else never mind.
-_LAST_WORD_S = 0.5
 _ROOM_S = (0.05, 0.45)  # between two submissions that find no room: drawn, so that streams do not ask in step
 
 log = get_logger(__name__)
@@ -63,8 +61,8 @@ class Outcome:
     finish_reason: FinishReason
     """UNSPECIFIED if the caller wanted no more."""
     usage: Usage | None
-    served: Served | None
-    """None if no router told the end: its tokens did, or the caller's wish and the router's last word did not come."""
+    attempts: Sequence[AttemptReport]
+    """The attempts that delivered tokens, in order, across all routers."""
     routers: int
     """How many routers it was submitted to."""
 
@@ -123,7 +121,7 @@ class Upstream:
         while True:
             ended = progress.ended
             if ended is not None:
-                return Outcome(ended, progress.usage, None, tries)
+                return Outcome(ended, progress.usage, progress.attempts, tries)
             if tries > self._losses:
                 raise unavailable(f"The request lost its router {tries} times; it may be tried again.")
             try:
@@ -164,7 +162,7 @@ class Upstream:
     async def _follow(
         self, route: Route, request: GenerationRequest, progress: Progress, take: Take, tries: int
     ) -> Outcome:
-        finished = cancelled = False
+        finished = False
         before = len(progress.delivered)
         try:
             while True:
@@ -173,15 +171,11 @@ class Upstream:
                 if event == "tokens":
                     new = progress.take(delivery.tokens)
                     if new and not await take(new):
-                        self._cancel(route, request.request_id)
-                        cancelled = True
-                        served = await _last_word(route)
-                        finished = served is not None
-                        return Outcome(FinishReason.FINISH_REASON_UNSPECIFIED, progress.usage, served, tries)
+                        return Outcome(FinishReason.FINISH_REASON_UNSPECIFIED, progress.usage, progress.attempts, tries)
                 elif event == "completed":
                     finished = True
                     progress.note_usage(delivery.completed.usage)
-                    return Outcome(delivery.completed.finish_reason, progress.usage, delivery.completed.served, tries)
+                    return Outcome(delivery.completed.finish_reason, progress.usage, progress.attempts, tries)
                 elif event == "error":
                     finished = True
                     told = delivery.error
@@ -197,7 +191,7 @@ class Upstream:
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
-            if not finished and not cancelled:
+            if not finished:
                 self._cancel(route, request.request_id)
             route.close(CloseReason.DONE if finished else CloseReason.CANCELLED)
 
@@ -216,21 +210,6 @@ class Upstream:
             route.try_send(message.SerializeToString())
         except (RouteClosedError, ChannelFullError):
             return  # the close of the route says it too
-
-
-async def _last_word(route: Route) -> Served | None:
-    """How a request that has just been cancelled was served; tokens that were under way are passed over."""
-    try:
-        async with asyncio.timeout(_LAST_WORD_S):
-            while True:
-                delivery = _read(await route.receive())
-                for end in (delivery.cancelled, delivery.completed, delivery.error):
-                    if end.HasField("served"):
-                        return end.served
-                if delivery.WhichOneof("event") not in ("tokens", None):
-                    return None
-    except (TimeoutError, RouteClosedError, DecodeError):
-        return None
 
 
 def _read(payload: bytes) -> Delivery:

@@ -78,12 +78,6 @@ class RouterSettings(PoolSettings):
     tenant_weights: tuple[str, ...] = Field(
         (), description="Shares of the work while requests wait, as TENANT=WEIGHT; a tenant that is not named has 1"
     )
-    worker_step_tokens: int = Field(
-        POLICY_KNOBS.prefill_budget_tokens,
-        ge=2,
-        le=65_536,
-        description="The workers' step_tokens: by it is predicted how far lanes that decode stretch a prefill",
-    )
     prefix_copies: int = Field(
         POLICY_KNOBS.prefix_copies, ge=1, description="Workers that may compute one long prefix at a time"
     )
@@ -129,7 +123,6 @@ class RouterSettings(PoolSettings):
     def policy_knobs(self) -> PolicyKnobs:
         """The policy's numbers. None that a ranking hangs on: a recorded decision is replayed without settings."""
         return PolicyKnobs(
-            prefill_budget_tokens=self.worker_step_tokens,
             prefix_copies=self.prefix_copies,
             hold_least_ms=self.hold_least_ms,
         )

@@ -110,6 +110,7 @@ class Observer:
             gone=tuple(gone),
             snapshot=changes.snapshot,
             bytes_per_token=identity.bytes_per_token,
+            step_tokens=self._pool.sizes.step,
         )
         return beat, Told(changes.version, frozenset(found.hash for found in inflight), memory.version)
 

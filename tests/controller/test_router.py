@@ -14,6 +14,7 @@ from libs.controller.fences import RouterFence
 from libs.controller.knobs import RouterKnobs
 from libs.controller.protocol import (
     AssignmentId,
+    AttemptReport,
     CancelledDelivery,
     Candidate,
     CompletedDelivery,
@@ -217,6 +218,53 @@ def test_resume_carries_the_delivered_tokens_and_the_rest_of_the_budget() -> Non
     d.result(1)
     end = d.terminal
     assert isinstance(end, CompletedDelivery) and end.served.workers == ("a", "b") and end.served.tier is Tier.SSD
+
+
+def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> None:
+    cold, restored = Usage(4, 0, 0, 4, 1), Usage(4, 4, 4, 2, 1, (TierTokens(Tier.OBJECT, 4, 99),))
+    d = Driver()
+    d.submit(request("r", 4, 3))
+    d.plan(at("a"))
+    d.now = 11.0
+    d.delta(50, usage=cold, timings=Timings(prefill_ms=9))
+    d.delta(51, index=1)
+    d.lose()
+    d.plan(Candidate("b", 1, "f", Tier.OBJECT, 4, ttft_ms=80.0))
+    d.now += 75.0
+    d.delta(52, usage=restored, timings=Timings(restore_ms=70))
+    d.result(1)
+    assert [e.delivery.started for e in d.all(fx.Deliver) if isinstance(e.delivery, TokensDelivery)] == [
+        (AttemptReport(1, "a", 1, 0, Tier.NONE, cold, Timings(prefill_ms=9), 10.0, 11.0),),
+        (),
+        (AttemptReport(2, "b", 1, 2, Tier.OBJECT, restored, Timings(restore_ms=70), 80.0, 75.0),),
+    ]
+    assert isinstance(d.terminal, CompletedDelivery)
+    assert d.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0)
+
+
+@pytest.mark.parametrize(
+    ("planned", "cached", "sources", "reported"),
+    [
+        pytest.param(Tier.OBJECT, 0, (), Tier.NONE, id="restore failed"),
+        pytest.param(Tier.OBJECT, 2, (), Tier.GPU, id="restore onto a resident prefix failed"),
+        pytest.param(Tier.OBJECT, 1, (Tier.RAM,), Tier.RAM, id="nearer copy"),
+        pytest.param(Tier.SSD, 2, (Tier.OBJECT, Tier.SSD), Tier.OBJECT, id="fallback"),
+        pytest.param(Tier.NONE, 2, (), Tier.GPU, id="unexpected hit"),
+        pytest.param(Tier.INFLIGHT, 2, (), Tier.INFLIGHT, id="shared prefill"),
+        pytest.param(Tier.INFLIGHT, 0, (), Tier.NONE, id="shared prefill cancelled"),
+    ],
+)
+def test_the_reported_tier_is_the_one_used(
+    planned: Tier, cached: int, sources: tuple[Tier, ...], reported: Tier
+) -> None:
+    d = Driver()
+    d.submit(request("r", 4, 1))
+    d.plan(at("a", planned, 3))
+    d.delta(50, usage=Usage(4, cached, len(sources), 4 - cached, 1, tuple(TierTokens(tier, 1) for tier in sources)))
+    delivery = d.last(fx.Deliver).delivery
+    assert isinstance(delivery, TokensDelivery) and delivery.started[0].tier is reported
+    d.result(1)
+    assert isinstance(d.terminal, CompletedDelivery) and d.terminal.served.tier is reported
 
 
 def test_a_lost_result_does_not_cost_a_resume() -> None:
@@ -440,7 +488,7 @@ def test_a_cancelled_stream_is_told_how_it_was_served() -> None:
     timings = Timings(1.0, 2.0, 3.0, 4.0, 10.0)
     d.submit(request("r"))
     d.plan(at("a", Tier.SSD, epoch=7))
-    d.delta(3, timings=timings)
+    d.delta(3, usage=Usage(4, 2, 2, 2, 1, (TierTokens(Tier.SSD, 2),)), timings=timings)
     d.delta(4, index=1)
     d.feed(rx.RequestCancelled("r", 1))
     end = d.terminal
@@ -454,14 +502,14 @@ def test_the_end_names_the_last_attempt_also_if_it_is_over() -> None:
     d = Driver()
     d.submit(request("r"))
     d.plan(at("a", Tier.RAM), at("b"))
-    d.delta(3, timings=Timings(ttft_ms=5.0))
+    d.delta(3, usage=Usage(4, 2, 2, 2, 1, (TierTokens(Tier.RAM, 2),)), timings=Timings(ttft_ms=5.0))
     d.lose()
     d.plan(at("b", epoch=4))
     d.feed(rx.DeadlineReached("r", 1))
     end = d.terminal
     assert isinstance(end, ErrorDelivery) and end.served.worker == "b" and end.served.epoch == 4
     assert end.served.workers == ("a",) and end.served.attempts == 2 and end.served.tier is Tier.RAM
-    assert end.served.timings == Timings()  # of an attempt that came to nothing
+    assert end.served.timings == Timings(ttft_ms=5.0)  # of the same attempt as the tier
 
 
 def test_a_request_without_an_attempt_was_served_by_nobody() -> None:

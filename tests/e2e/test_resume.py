@@ -44,6 +44,11 @@ async def test_streams_go_on_at_another_worker_with_the_same_tokens(stage: Stage
     answers = {name: task.result() for name, task in tasks.items()}
     moved = [name for name, answer in answers.items() if len(set(answer.served.workers)) == 2]
     assert moved, "the kill came too late to break a stream"
+    for served in (answers[name].served for name in moved):
+        first, resumed = served.attempt_details[0], served.attempt_details[-1]
+        assert (first.tier, first.predicted_ttft_ms) == (served.tier, served.predicted_ttft_ms)
+        assert resumed.worker == served.worker and resumed.resumed_at > first.resumed_at == 0
+        assert resumed.cached_tokens + resumed.computed_tokens == served.prompt_tokens + resumed.resumed_at
     for name, answer in answers.items():
         assert answer.served.token_ids == undisturbed[name].served.token_ids, name
         assert answer.text == undisturbed[name].text, name

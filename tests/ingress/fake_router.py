@@ -15,12 +15,11 @@ from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_gr
 from libs.contracts.segue.v1.common_pb2 import FinishReason, Tier, TierTokens, Timings, Usage
 from libs.contracts.segue.v1.router_pb2 import (
     AttachMessage,
-    CancelledDelivery,
+    AttemptReport,
     CompletedDelivery,
     Delivery,
     ErrorDelivery,
     GenerateRequest,
-    Served,
     TokensDelivery,
 )
 from libs.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
@@ -28,10 +27,6 @@ from libs.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
 
 SERVICE = "segue.v1.Router"
 VARIANT = "ab" * 32
-SERVED = Served(
-    worker="w2", workers=["w1", "w2"], epoch=7, attempts=2, tier=Tier.TIER_OBJECT,
-    timings=Timings(restore_ms=3, prefill_ms=5, ttft_ms=11), predicted_ttft_ms=12,
-)  # fmt: skip
 
 
 @dataclass
@@ -67,10 +62,17 @@ class Exchange:
 
     def tokens(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
-        self.send(tokens=TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT))
+        delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT)
+        if index == self.submit.delivered:
+            report = AttemptReport(
+                attempt=2, worker="w2", epoch=7, resumed_at=index, tier=Tier.TIER_OBJECT, usage=usage,
+                timings=Timings(restore_ms=3, prefill_ms=5, ttft_ms=11), predicted_ttft_ms=12, ttft_ms=13,
+            )  # fmt: skip
+            delivery.started.append(report)
+        self.send(tokens=delivery)
 
     def complete(self, reason: FinishReason, generated: int) -> None:
-        self.send(completed=CompletedDelivery(finish_reason=reason, usage=self.usage(generated), served=SERVED))
+        self.send(completed=CompletedDelivery(finish_reason=reason, usage=self.usage(generated)))
         self.route.close(CloseReason.DONE)
 
     def fail(self, code: grpc.StatusCode, message: str, retry_after_ms: int = 0) -> None:
@@ -107,7 +109,7 @@ def answering(answer: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) ->
 
 
 class FakeRouter:
-    """`script` runs for every submission; `exchanges` are all there were. `last_words`: are cancels answered?"""
+    """`script` runs for every submission; `exchanges` are all there were."""
 
     def __init__(self, script: Script, registry: Registry) -> None:
         self.script = script
@@ -115,7 +117,6 @@ class FakeRouter:
         self.exchanges: list[Exchange] = []
         self.arrived: asyncio.Queue[Exchange] = asyncio.Queue()
         self.address = ""
-        self.last_words = True
         self._tunnels: list[Tunnel] = []
         self._server: grpc.aio.Server | None = None
         self._scripts: set[asyncio.Task[None]] = set()
@@ -175,9 +176,6 @@ class FakeRouter:
             while True:
                 if AttachMessage.FromString(await exchange.route.receive()).HasField("cancel"):
                     exchange.cancelled.set()
-                    if self.last_words:
-                        # More was generated meanwhile than the ingress has taken.
-                        exchange.send(cancelled=CancelledDelivery(usage=exchange.usage(99), served=SERVED))
         except RouteClosedError:
             return
 

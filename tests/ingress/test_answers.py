@@ -59,7 +59,7 @@ async def test_chat_whole(folder: Path) -> None:
         }
         served = body["segue"]
         assert served["request_id"] == request.request_id == answer.headers["x-request-id"]
-        assert (served["worker"], served["workers"], served["epoch"]) == ("w2", ["w1", "w2"], 7)
+        assert (served["worker"], served["workers"], served["epoch"]) == ("w2", ["w2"], 7)
         assert (served["attempts"], served["tier"], served["routers"]) == (2, "object", 1)
         assert served["restored_by_tier"] == {"object": {"tokens": prompt // 4, "bytes": 1_000}}
         assert served["computed_tokens"] == prompt - cached
@@ -165,7 +165,7 @@ async def test_a_stop_string_ends_generation_and_usage_counts_up_to_it(folder: P
         usage, served = end["usage"], end["segue"]
         assert usage["completion_tokens"] == upto
         assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"] // 4 * 2
-        assert (served["worker"], served["workers"], served["epoch"]) == ("w2", ["w1", "w2"], 7)
+        assert (served["worker"], served["workers"], served["epoch"]) == ("w2", ["w2"], 7)
         assert (served["tier"], served["timings"]["prefill_ms"]) == ("object", 5)
         exchange = rig.router.exchanges[0]
         await exchange.ended.wait()
@@ -181,11 +181,10 @@ async def test_a_stop_string_does_not_wait_for_a_router_that_says_no_more(folder
         await exchange.ended.wait()
 
     async with running(folder, script) as rig:
-        rig.router.last_words = False
         async with asyncio.timeout(5):
             answer = (await rig.chat(stop="two")).json()
         assert answer["choices"][0]["message"]["content"] == "one "
-        assert "worker" not in answer["segue"]
+        assert answer["segue"]["worker"] == "w2"
         await rig.router.exchanges[0].ended.wait()
         assert rig.ingress.api.upstream.counters.cancels == 1
         await rig.at_rest()

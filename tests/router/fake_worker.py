@@ -30,6 +30,7 @@ from libs.controller.protocol import (
     Result,
     ResultStatus,
     SnapshotRequest,
+    TierTokens,
     Timings,
     TunnelValue,
     Usage,
@@ -75,11 +76,14 @@ class Job:
     @property
     def usage(self) -> Usage:
         request, cached = self.offer.request, self.offer.candidate.cached_tokens
+        restored = (TierTokens(self.offer.candidate.tier, cached),) if self.offer.chain else ()
         return Usage(
             request.output_start,
             min(cached, request.output_start),
             computed_tokens=len(request.tokens) - cached,
             generated_tokens=self.drawn,
+            restored_tokens=cached if restored else 0,
+            restored_by_tier=restored,
         )
 
     def accept(self) -> None:

@@ -35,6 +35,6 @@ async def test_tenants_that_wait_are_served_by_their_weights(weights: tuple[str,
 
 
 async def test_the_policy_has_its_settings() -> None:
-    async with running(worker_step_tokens=64, prefix_copies=3, hold_least_ms=7) as rig:
+    async with running(prefix_copies=3, hold_least_ms=7) as rig:
         knobs = rig.router.observatory.fleet.knobs
-    assert (knobs.prefill_budget_tokens, knobs.prefix_copies, knobs.hold_least_ms) == (64, 3, 7)
+    assert (knobs.prefix_copies, knobs.hold_least_ms) == (3, 7)

@@ -28,6 +28,7 @@ async def test_nothing_is_sent_before_an_election_then_a_snapshot_then_changes()
         assert second.load.pages.total == 256
         assert second.prefill
         assert second.lanes == 2
+        assert second.step_tokens == 256
 
 
 async def test_residency_travels_as_changes_that_a_router_can_follow() -> None:

@@ -71,9 +71,8 @@ class _Blocks(dict[int, _Block]):
 
 
 def knobs(costs: Costs) -> PolicyKnobs:
-    """What a router of such workers is set to: their prefill budget, and when a heartbeat contains an assignment."""
+    """What a router of such workers is set to: their default costs, and when a heartbeat contains an assignment."""
     return PolicyKnobs(
-        prefill_budget_tokens=costs.budget_tokens,
         settle_ms=costs.stale_ms,
         default_prefill_ms_per_token=costs.prefill_ms,
         default_first_token_ms=costs.decode_ms,
@@ -220,6 +219,7 @@ class Segue(Policy):
             resident=tuple(resident),
             gone=tuple(gone),
             bytes_per_token=_TOKEN_BYTES,
+            step_tokens=costs.budget_tokens,
         )
 
     def _tier_costs(self, factor: float) -> tuple[TierCost, ...]:
