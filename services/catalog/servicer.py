@@ -59,9 +59,12 @@ class CatalogServicer(PlacementCalls, UpkeepCalls, DecisionCalls):
 
     async def Lookup(self, request: pb.LookupRequest, context: Any) -> pb.LookupResponse:
         with self._call("Lookup"):
-            return await self._facts.lookups.longest(
+            found = await self._facts.lookups.longest(
                 request.fingerprint, request.tenant_salt, request.after, request.tokens, request.start
             )
+            if request.verify_objects:
+                await self._facts.publisher.omit_lost(found)
+            return found
 
     async def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
         with self._call("Publish"):

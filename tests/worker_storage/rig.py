@@ -38,6 +38,7 @@ from services.worker.handlers import (
     LandedNode,
     LeaseHeldError,
     NodeFill,
+    PageLeases,
     RestoreOutcome,
     RestorePlan,
 )
@@ -179,6 +180,12 @@ class Pool:
     def settled(self, what: CheckpointRange, *, durable: bool) -> None:
         self.ends.append((what, durable))
 
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        return ()
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        return ()
+
     def outcome(self, what: CheckpointRange) -> list[bool]:
         return [durable for found, durable in self.ends if found is what]
 
@@ -282,6 +289,7 @@ async def worker(
     memory: int = 0,
     prefill: Callable[[], Sequence[PrefillCost]] = list,
     promoter: PromoterSettings | None = None,
+    leases: PageLeases | None = None,
 ) -> AsyncIterator[Bench]:
     pages = pages or PagesOf(model.layout, seed=seed, filled=filled)
     pool = Pool(pages)
@@ -300,7 +308,7 @@ async def worker(
         kv=pages.kv,
         layout=model.layout,
         catalog=channel,
-        leases=pool,
+        leases=leases or pool,
         prefill=prefill,
         open_peer=lambda address: open_channel(address, Transport()),
     )

@@ -118,7 +118,7 @@ class MissingParentError(ServiceError):
 
     def __init__(self, chunk: str, parent: str, start: int) -> None:
         super().__init__(
-            f"chunk {chunk} starts at {start} but no chunk {parent} that ends there is known",
+            f"chunk {chunk} starts at {start} but no durable chunk {parent} that ends there is known",
             remedy="publish the parent before it, or in the same call ahead of it",
             values={"hash": chunk, "parent": parent},
         )

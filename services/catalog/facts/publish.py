@@ -6,8 +6,11 @@ operations, parents before children, each comparing all it was decided on: the c
 the replica as read. A transaction that finds something changed writes nothing, and the whole call is decided again from
 a new read; what earlier transactions wrote stands then and is simply found.
 
-What stands is never replaced. Another content id under a known group is normal (the same prefix computed elsewhere has
-other bits): it is ignored, and answered with the one that stands. New groups are added to what stands.
+A receipt is kept as long as its object exists. Another content id under a known group is normal (the same prefix
+computed elsewhere has other bits): it is ignored, and answered with the one that stands. New groups are added.
+
+Objects can be lost from the bucket. Publishing a chunk again replaces its lost receipts, and a parent that lost a
+full-attention object is reported as missing, which makes the worker upload the chain again.
 
 Two things are settled with collection, which may run at the same time. A chunk that gets its first child stops being a
 leaf: the child's transaction writes the parent's use, on which the deletion of a leaf is conditional. And bytes that no
@@ -19,7 +22,7 @@ The root of a chain depends on the tenant's salt, which a publisher does not sen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from libs.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
@@ -129,7 +132,8 @@ class Publisher:
         async for attempt in attempts(f"publication of {len(chunks)} chunks"):
             # Garbage records are rare: only a transaction that failed makes it worth looking for them.
             state, revision = await self._read(fingerprint, chunks, node, garbage=attempt > 0)
-            planned = self._plan(chunks, state, required)
+            await self._verify_parents(chunks, state, required)
+            planned = self._plan(chunks, state, required, await self._stale_receipts(chunks, state))
             _heed_garbage(planned, state.garbage, durable, self._now_ms())
             await self._verify(planned, durable)
             batches = self._batches(fingerprint, chunks, node, planned, state)
@@ -142,6 +146,47 @@ class Publisher:
                 ]
                 return results, max(written, revision)
         raise AssertionError("attempts() raises when it ends")
+
+    async def omit_lost(self, found: pb.LookupResponse) -> None:
+        """Remove the receipts of lost objects from a lookup result. Raises StoreError."""
+        chunks = [node.chunk for node in (*found.nodes, found.tail)]
+        lost = await self._lost(receipt for chunk in chunks for receipt in chunk.receipts)
+        for chunk in chunks:
+            _remove_receipts(chunk, lost)
+
+    async def _lost(self, receipts: Iterable[pb.Receipt]) -> set[str]:
+        """Return the keys whose object is missing or has the wrong size. Raises StoreError."""
+        sizes = {receipt.key: receipt.size for receipt in receipts}
+        stats = await gather(self._store.stat(key) for key in sizes)
+        return {key for key, stat in zip(sizes, stats, strict=True) if stat is None or stat.size != sizes[key]}
+
+    async def _verify_parents(self, chunks: Sequence[pb.Chunk], state: _State, required: frozenset[str]) -> None:
+        """Raise MissingParentError if a parent outside this call lost an object that every restore needs."""
+        own = {chunk.hash for chunk in chunks}
+        needed = [
+            (child, receipt)
+            for child in chunks
+            if child.parent in state.chunks and child.parent not in own
+            for receipt in unpack(pb.Chunk, state.chunks[child.parent].value).receipts
+            if receipt.group in required
+        ]
+        lost = await self._lost(receipt for _, receipt in needed)
+        for child, receipt in needed:
+            if receipt.key in lost:
+                raise MissingParentError(child.hash, child.parent, child.start)
+
+    async def _stale_receipts(self, chunks: Sequence[pb.Chunk], state: _State) -> set[str]:
+        """Return the keys of recorded receipts that this call must drop or record again."""
+        given = {receipt.key for chunk in chunks for receipt in chunk.receipts}
+        recorded = [unpack(pb.Chunk, state.chunks[chunk.hash].value) for chunk in chunks if chunk.hash in state.chunks]
+        stale = await self._lost(r for chunk in recorded for r in chunk.receipts if r.key not in given)
+        for chunk in recorded:
+            keys = {receipt.key for receipt in chunk.receipts}
+            if keys & stale:
+                # Verifying the given objects as if they were new keeps a catalog that is pointed at the wrong store
+                # from dropping good receipts.
+                stale |= keys & given
+        return stale
 
     def _check(self, fingerprint: str, chunk: pb.Chunk, groups: Mapping[str, pb.LayerGroup]) -> None:
         check_hex(chunk.hash, "hash")
@@ -199,7 +244,9 @@ class Publisher:
             result.revision,
         )
 
-    def _plan(self, chunks: Sequence[pb.Chunk], state: _State, required: frozenset[str]) -> dict[str, _Planned]:
+    def _plan(
+        self, chunks: Sequence[pb.Chunk], state: _State, required: frozenset[str], stale: set[str]
+    ) -> dict[str, _Planned]:
         planned: dict[str, _Planned] = {}
         for given in chunks:
             stored = state.chunks.get(given.hash)
@@ -207,6 +254,7 @@ class Publisher:
             if plan is None:
                 if stored is not None:
                     plan = _Planned(stored, unpack(pb.Chunk, stored.value))
+                    _remove_receipts(plan.chunk, stale)
                 else:
                     self._check_parent(given, state, planned)
                     plan = _Planned(None, _bare(given, self._now_ms()))
@@ -325,6 +373,12 @@ class Publisher:
                 batch.compare.append(Unchanged(replica, before.mod_revision if before else 0))
                 batch.operations.append(Put(replica, after))
         return [batch for batch in batches if batch.operations]
+
+
+def _remove_receipts(chunk: pb.Chunk, keys: set[str]) -> None:
+    for index in reversed(range(len(chunk.receipts))):
+        if chunk.receipts[index].key in keys:
+            del chunk.receipts[index]
 
 
 def _heed_garbage(

@@ -7,6 +7,10 @@ any more. A range that finds it full is skipped, counted, and stays the next to 
 store or catalog are away, each step tries again with backoff, until the range's patience is over. What was given up so
 is offered once more by a drain: this worker may be the only one that has it.
 
+Checkpoints never block admission: a range whose pages are evicted before its capture is dropped and counted. When a
+range fails because an ancestor is missing (dropped here, or lost from the catalog or the bucket), its route is
+backfilled: the whole resident chain is offered again, and only the chunks that the store lacks are uploaded.
+
 Everything on the event loop is bookkeeping; copies, hashes, files and sockets are on the threads.
 """
 
@@ -24,6 +28,7 @@ from typing import TypeVar
 from libs.chunks.errors import TierError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
+from libs.service.logs import get_logger
 from libs.supervision import spawn
 from services.worker.checkpoint.capture import Busy, Captured, Capturer
 from services.worker.checkpoint.facts import CatalogAwayError, CatalogFacts, RefusedError
@@ -34,6 +39,8 @@ from services.worker.checkpoint.spans import Spans
 from services.worker.handlers import CheckpointCounts, CheckpointRange, PageLeases
 from services.worker.threads import low_priority
 
+log = get_logger(__name__)
+
 T = TypeVar("T")
 
 _TICK_S = 0.5
@@ -42,7 +49,9 @@ _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 5.0
 _COPIES_LIMIT = 256
 _GIVEN_UP_LIMIT = 4_096
-_GIVEN_UP = frozenset({End.TOO_LATE, End.ORPHAN, End.QUEUE_FULL})
+_GIVEN_UP = frozenset({End.TOO_LATE, End.ORPHAN, End.QUEUE_FULL, End.FAILED})
+# Failures that an immediate second attempt from resident pages can fix, unlike a stalled store or a full queue.
+_BACKFILL_AFTER = frozenset({End.ORPHAN, End.MISSING_PARENT, End.EVICTED, End.NOT_RESIDENT, End.FAILED})
 
 
 class ChunkCheckpointer:
@@ -81,6 +90,7 @@ class ChunkCheckpointer:
         self._idle = asyncio.Event()
         self._idle.set()
         self._movers: set[asyncio.Task[None]] = set()
+        self._lost_in_drain: set[str] | None = None
         self._closed = False
         self._steps = [
             spawn(step(), name=f"checkpoint {step.__name__}")
@@ -106,7 +116,7 @@ class ChunkCheckpointer:
         """See `Checkpointer.drain`."""
         again = deque(self._given_up.values())
         self._given_up.clear()
-        lost = self.metrics.lost
+        lost = self._lost_in_drain = set[str]()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._idle.wait()
@@ -115,7 +125,8 @@ class ChunkCheckpointer:
                         self.metrics.offered_again += 1
                         self.offer(again.popleft())
                     await self._idle.wait()
-        return self._ledger.offers + self.metrics.lost - lost + len(again)
+        self._lost_in_drain = None
+        return len(lost | {entry.what.hash for entry in self._ledger.remaining()} | {what.hash for what in again})
 
     async def aclose(self) -> None:
         """See `Checkpointer.aclose`. Objects being written are finished or fail within their timeout."""
@@ -149,15 +160,46 @@ class ChunkCheckpointer:
                 metrics.lost += 1
                 metrics.lost_not_resident += end is End.NOT_RESIDENT
                 metrics.lost_too_late += end is End.TOO_LATE
-                metrics.lost_refused += end is End.REFUSED
+                metrics.lost_evicted += end is End.EVICTED
+                metrics.lost_failed += end is End.FAILED
+                metrics.lost_refused += end in (End.REFUSED, End.MISSING_PARENT)
                 metrics.lost_orphans += end is End.ORPHAN
                 metrics.lost_queue_full += end is End.QUEUE_FULL
             self._leases.settled(settlement.what, durable=end.durable)
+        # The first settlement is the cause; any others are its duplicates and descendants.
+        if settlements and settlements[0].end in _BACKFILL_AFTER:
+            for settlement in settlements:
+                self._backfill(settlement.what)
         self._wake()
+
+    def _backfill(self, failed: CheckpointRange) -> None:
+        for what in self._leases.backfill(failed):
+            self.metrics.backfilled += 1
+            self.offer(what)
+
+    def _drop_evicted(self) -> None:
+        # Children first, so that each range is counted as evicted rather than as an orphan.
+        ended = [one for what in reversed(self._leases.take_evicted()) for one in self._ledger.evicted(what)]
+        # Applied together: a backfill must not join an entry that is about to be dropped.
+        if ended:
+            self._apply(ended)
+
+    def _failed(self, entry: Entry, error: Exception) -> None:
+        log.error("checkpoint failed", chunk=entry.what.hash, stage=entry.stage.value, exc_info=error)
+        self._apply(self._ledger.settle(entry, End.FAILED))
+
+    def _refused(self, entry: Entry, error: RefusedError) -> None:
+        log.warning("the catalog refused a checkpoint", chunk=entry.what.hash, reason=error.reason, error=str(error))
+        self._apply(self._ledger.settle(entry, End.MISSING_PARENT if error.reason == "MISSING_PARENT" else End.REFUSED))
 
     def _remember(self, settlement: Settlement) -> None:
         """What a drain should offer again: bounded, the oldest chains first out."""
         what = settlement.what
+        if self._lost_in_drain is not None:
+            if settlement.end.durable:
+                self._lost_in_drain.discard(what.hash)
+            else:
+                self._lost_in_drain.add(what.hash)
         if settlement.end in _GIVEN_UP:
             self._given_up[what.hash] = what
             if len(self._given_up) > _GIVEN_UP_LIMIT:
@@ -178,6 +220,7 @@ class ChunkCheckpointer:
     async def _expire(self) -> None:
         while True:
             await asyncio.sleep(_TICK_S)
+            self._drop_evicted()
             for entry in self._ledger.late(self._clock() - self._settings.patience_s):
                 self._apply(self._ledger.settle(entry, End.TOO_LATE))
 
@@ -217,6 +260,7 @@ class ChunkCheckpointer:
     async def _capture(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
+            self._drop_evicted()
             entry = self._ledger.next_wanted()
             if entry is None:
                 if self._copies and not len(self._ledger):
@@ -234,6 +278,11 @@ class ChunkCheckpointer:
             work = loop.run_in_executor(self._captures, self._capturer.capture, entry.what, entry.standing)
             try:
                 captured = await _finished(work)
+            except Exception as error:
+                # For example, the device ran out of memory during the copy. Other ranges may still succeed.
+                self._staged -= need
+                self._failed(entry, error)
+                continue
             except BaseException:
                 self._staged -= need
                 raise
@@ -242,7 +291,8 @@ class ChunkCheckpointer:
                 await asyncio.sleep(_BUSY_S)
 
     def _captured(self, entry: Entry, captured: Captured | Busy | None, need: int) -> None:
-        if isinstance(captured, Captured) and captured.objects:
+        # The entry is already settled if an ancestor failed during the copy.
+        if isinstance(captured, Captured) and captured.objects and not entry.settled:
             self.metrics.captured_bytes += captured.bytes
             self._staged += captured.bytes - need
             entry.stage = Stage.MOVING
@@ -271,6 +321,9 @@ class ChunkCheckpointer:
             if isinstance(captured, Captured):
                 for key in await _finished(loop.run_in_executor(self._uploads, self._mover.keep, captured)):
                     self._kept(key)
+        except Exception as error:
+            self.metrics.local_failed += 1
+            log.error("local copy of a durable chunk failed", chunk=what.hash, exc_info=error)
         finally:
             self._staged -= need
             self._wake()
@@ -296,6 +349,8 @@ class ChunkCheckpointer:
                     small = Captured(captured.what, captured.tokens_sha256, ())
                     self._moved[entry.what.hash] = Moved(small, receipts, local)
                 return
+        except Exception as error:
+            self._failed(entry, error)
         finally:
             self._staged -= captured.bytes
             self._wake()
@@ -325,9 +380,9 @@ class ChunkCheckpointer:
         try:
             await self._publish_some(batch)
             return
-        except RefusedError:
+        except RefusedError as error:
             if len(batch) == 1:
-                self._apply(self._ledger.settle(batch[0], End.REFUSED))
+                self._refused(batch[0], error)
                 return
         # One of them is at fault; those before it need not suffer for it.
         for entry in batch:
@@ -335,8 +390,8 @@ class ChunkCheckpointer:
                 continue
             try:
                 await self._publish_some([entry])
-            except RefusedError:
-                self._apply(self._ledger.settle(entry, End.REFUSED))
+            except RefusedError as error:
+                self._refused(entry, error)
 
     async def _publish_some(self, batch: Sequence[Entry]) -> None:
         moved = [self._moved[entry.what.hash] for entry in batch if not entry.settled]

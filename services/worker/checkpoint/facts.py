@@ -58,12 +58,14 @@ class CatalogFacts:
         self._timeout_s = timeout_s
 
     async def standing(self, run: Sequence[CheckpointRange]) -> dict[str, frozenset[str]]:
-        """For a chain of ranges, the groups with a receipt by hash; ranges not named are unknown.
+        """For a chain of ranges, the groups whose object is in the store, by hash; ranges not named are unknown.
 
         Raises CatalogAwayError, RefusedError.
         """
         first = run[0]
-        request = pb.LookupRequest(fingerprint=first.fingerprint, after=first.parent, start=first.start)
+        request = pb.LookupRequest(
+            fingerprint=first.fingerprint, after=first.parent, start=first.start, verify_objects=True
+        )
         for what in run:
             request.tokens.extend(what.tokens)
         reply = cast("pb.LookupResponse", await self._call(self._stub.Lookup, request))

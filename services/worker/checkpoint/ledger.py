@@ -41,6 +41,9 @@ class End(enum.Enum):
     PUBLISHED = "published"
     KNOWN = "known"
     NOT_RESIDENT = "not resident"
+    EVICTED = "evicted"
+    FAILED = "failed"
+    MISSING_PARENT = "missing parent"
     TOO_LATE = "too late"
     REFUSED = "refused"
     ORPHAN = "orphan"
@@ -187,6 +190,13 @@ class Ledger:
     def settle(self, entry: Entry, end: End) -> list[Settlement]:
         """Ends a range; one that was given up takes everything that hangs on it along."""
         return [] if entry.settled else self._settle(entry, end)
+
+    def evicted(self, what: CheckpointRange) -> list[Settlement]:
+        """Drop a range whose pages were evicted, unless it is already captured or is read from another route."""
+        entry = self._entries.get(what.hash)
+        if entry is None or entry.what != what or entry.stage not in (Stage.OFFERED, Stage.ASKING, Stage.WANTED):
+            return []
+        return self._settle(entry, End.EVICTED)
 
     def late(self, before: float) -> list[Entry]:
         """Ranges offered before that moment and still here, but for one being captured: its pages are leased."""

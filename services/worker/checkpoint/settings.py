@@ -10,9 +10,8 @@ class CheckpointSettings:
     """Bounds of checkpointing.
 
     staging_bytes: captured bytes not yet durable. pending_ranges: offers not settled. patience_s: a range that is not
-    durable by then is given up (until then it keeps its route's pages from being evicted). uploads: chunks written at a
-    time. put_timeout_s: one object. catalog_timeout_s: one call. batch: chunks per call (each costs the event loop some
-    50 µs).
+    durable by then is given up. uploads: chunks written at a time. put_timeout_s: one object. catalog_timeout_s: one
+    call. batch: chunks per call (each costs the event loop some 50 µs).
     """
 
     staging_bytes: int = 256 << 20
@@ -39,11 +38,14 @@ class CheckpointMetrics:
     known: int = _counter("Of them, ranges that somebody else had published already")
     lost: int = _counter("Ranges given up")
     lost_not_resident: int = _counter("Ranges given up because their pages were gone")
+    lost_evicted: int = _counter("Ranges dropped because a new request needed their pages")
+    lost_failed: int = _counter("Ranges dropped because capturing or writing them raised an unexpected error")
     lost_too_late: int = _counter("Ranges given up because they were not durable in time")
     lost_refused: int = _counter("Ranges given up because the catalog refused them")
     lost_orphans: int = _counter("Ranges given up because their parent was")
     lost_queue_full: int = _counter("Ranges given up because too many were pending")
     offered_again: int = _counter("Ranges given up that a drain offered once more")
+    backfilled: int = _counter("Resident ranges offered again because their chain had a gap")
     dropped: int = _counter("Ranges skipped because staging was full; they are tried again in chain order")
     staged_bytes: int = _counter("Bytes in staging", "gauge")
     captured_bytes: int = _counter("Bytes copied from pages")

@@ -248,18 +248,20 @@ class ListModelsResponse(_message.Message):
     def __init__(self, names: _Optional[_Iterable[_Union[ServedName, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("fingerprint", "tenant_salt", "after", "tokens", "start")
+    __slots__ = ("fingerprint", "tenant_salt", "after", "tokens", "start", "verify_objects")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_OBJECTS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     tenant_salt: str
     after: str
     tokens: _containers.RepeatedScalarFieldContainer[int]
     start: int
-    def __init__(self, fingerprint: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., after: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., start: _Optional[int] = ...) -> None: ...
+    verify_objects: bool
+    def __init__(self, fingerprint: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., after: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., start: _Optional[int] = ..., verify_objects: _Optional[bool] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("group", "bucket", "key", "etag", "size", "content_id")

@@ -255,6 +255,7 @@ class CatalogServicer:
         FAILED_PRECONDITION, a missing parent too, other tokens under a known hash with ALREADY_EXISTS. Idempotent:
         another content id for a known prefix is ignored and answered with the one that stands. An object whose deletion as
         garbage has begun is refused with FAILED_PRECONDITION too (reason BEING_COLLECTED): upload it again later.
+        A recorded receipt whose object is lost is replaced. A parent that lost a full-attention object counts as missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
