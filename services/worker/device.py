@@ -13,7 +13,7 @@ from services.worker.settings import WorkerSettings
 CPU_KV_BYTES = 1 << 30
 """Holds 13,104 tokens of the default model in float32; its context length is 8,192."""
 
-CUDA_REMEDY = "check the NVIDIA driver and the PyTorch build, or use --device cpu"
+_DRIVER_REMEDY = "check the NVIDIA driver and the PyTorch build, or use --device cpu"
 _MEMORY_REMEDY = "free GPU memory, run fewer workers or a smaller model, or use --device cpu"
 # Activations are not profiled. The rest is a margin for them and for the CUDA context.
 _KV_FRACTION = 0.8
@@ -51,5 +51,5 @@ def explain_cuda_errors(device: torch.device) -> Iterator[None]:
         if device.type != "cuda" or isinstance(error, StartError):
             raise
         detail = str(error).strip().partition("\n")[0]
-        remedy = _MEMORY_REMEDY if "out of memory" in detail else CUDA_REMEDY
+        remedy = _MEMORY_REMEDY if "out of memory" in detail else _DRIVER_REMEDY
         raise StartError(f"cannot run the model on {device} ({detail})", remedy=remedy) from error

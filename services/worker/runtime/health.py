@@ -40,7 +40,8 @@ def check_device(model: LoadedModel, job_errors: Iterable[BaseException]) -> Non
         if model.logits(hidden.index_select(0, step.logit_rows)).isnan().any():
             raise NotFiniteError("the logits contain NaN")
     except Exception as error:
+        fallback = ", or use --device cpu" if model.device.type == "cuda" else ""
         raise DeviceFailedError(
             f"device {model.device} cannot run a {_PROBE_TOKENS}-token test prompt ({error}); "
-            "restart the worker, and check the device and its driver if this recurs"
+            f"restart the worker, and check the device and its driver if this recurs{fallback}"
         ) from error
