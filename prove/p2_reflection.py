@@ -1,19 +1,19 @@
 """`buf curl` by reflection on router, worker and catalog: the commands of docs/debug.md, executed as they stand there.
 
-The ingress speaks HTTP only. `grpcurl` is run too where it is installed; its commands come from the same table.
+The ingress speaks HTTP only. `grpcurl` is run too; its commands come from the same table.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from cli.demo.scenario import demo_text
+from cli.embedded.binaries import GRPCURL, ensure
 from libs.continuation.chain import plan, root
 from prove.checks import Checks
 from prove.debug_commands import CALLS, DOCUMENT, Call, commands, parts
@@ -84,17 +84,14 @@ async def _others(checks: Checks, variables: Mapping[str, str]) -> None:
     """What else the document tells people to type. A watch never ends: it must have said something by then."""
     _, _, after = parts(DOCUMENT.read_text(encoding="utf-8"))
     for command in commands(after):
-        if command.startswith("grpcurl") and not shutil.which("grpcurl"):
-            continue
         endless = "Watch" in command
         said = await _shell(f"timeout 3 {command}" if endless else command, variables, (0, 124) if endless else (0,))
         checks.check(command[:100], said[:120], "an answer", bool(said))
 
 
 async def _called(checks: Checks, call: Call, variables: Mapping[str, str]) -> Any:
-    """The answer of the buf form; with grpcurl at hand its answer must be the same kind of thing."""
-    if shutil.which("grpcurl"):
-        checks.check(f"{call.key} by grpcurl", "an answer", "an answer", bool(await _shell(call.grpcurl, variables)))
+    """The answer of the buf form; grpcurl's answer must be the same kind of thing."""
+    checks.check(f"{call.key} by grpcurl", "an answer", "an answer", bool(await _shell(call.grpcurl, variables)))
     said = await _shell(call.buf, variables)
     checks.check(f"{call.key} by buf curl", said[:80], "an answer", bool(said))
     return json.loads(said) if call.method else said.split()
@@ -102,7 +99,7 @@ async def _called(checks: Checks, call: Call, variables: Mapping[str, str]) -> A
 
 async def _shell(command: str, variables: Mapping[str, str], codes: tuple[int, ...] = (0,)) -> str:
     """stdout of a line of the document. Raises RuntimeError with what it said if it fails."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+    path = os.pathsep.join([str(Path(sys.executable).parent), str((await ensure(GRPCURL)).parent), *os.get_exec_path()])
     ended = await finished(["bash", "-c", command], _WITHIN_S, env={**os.environ, "PATH": path, **variables}, cwd=ROOT)
     if ended.code not in codes:
         raise RuntimeError(f"{command[:200]} ended with {ended.code}: {ended.stderr[-500:]}")

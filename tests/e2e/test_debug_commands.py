@@ -1,0 +1,89 @@
+"""Run the commands of docs/debug.md, as written, against a real cluster with real grpcurl, buf and curl."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import sys
+from pathlib import Path
+
+from cli.embedded.binaries import GRPCURL, ensure
+from prove.debug_commands import DOCUMENT, commands
+from prove.processes import finished, started
+from prove.stage import Stage
+from tests.e2e.test_decisions import ROOT, listed
+
+TIMEOUT_S = 60.0
+EXPECTED = {
+    " list": "grpc.health.v1.Health",
+    "--list-services": "grpc.health.v1.Health",
+    " describe ": r"rpc Explain \(",
+    "/readyz": "200 OK",
+    "Health/Check": '"SERVING"',
+    "/ListWorkers": "worker-1",
+    "/Explain": '"ttft(_ms|Ms)"',
+    "/Lookup": '"chunk"',
+    "/ListModels": '"tiny"',
+    "/Describe": '"pages"',
+    "/WatchEndpoints": "worker-1",
+    "/GetPool": "worker-1",
+    "/SetPoolPolicy": '"close_covered"',
+    "/SwapGeneration": '"generation"',
+    "/Generate": '"completed"',
+    "segue top": "worker-1",
+    "segue decisions": "worker-[01]",
+}
+"""Maps a part of a command to a pattern that its output must contain."""
+
+
+async def run(command: str, env: dict[str, str]) -> str:
+    """Return a shell command's output, or the first message if the command is an endless watch."""
+    argv = ["bash", "-eu", "-o", "pipefail", "-c", command]
+    if "/Watch" in command:
+        async with started(argv, env=env, cwd=ROOT, loud=True) as process, asyncio.timeout(TIMEOUT_S):
+            assert process.stdout is not None
+            return (await process.stdout.readuntil(b"\n}")).decode()
+    result = await finished(argv, TIMEOUT_S, env=env, cwd=ROOT)
+    assert result.code == 0, f"{command}\n{result.output}"
+    return result.stdout
+
+
+async def test_every_command_gives_the_documented_answer(stage: Stage) -> None:
+    page, cluster = DOCUMENT.read_text(encoding="utf-8"), stage.cluster
+    folders = Path(sys.executable).parent, (await ensure(GRPCURL)).parent, *os.get_exec_path()
+    env = os.environ | {
+        "PATH": os.pathsep.join(map(str, folders)),
+        "COLUMNS": "200",
+        "ROUTER": cluster.router_target,
+        "CATALOG": cluster.catalog_target,
+        "WORKER": cluster.workers["worker-0"].target,
+        "INGRESS": cluster.base_url.removeprefix("http://").removesuffix("/v1"),
+        "MODEL": stage.model,
+        "STATE": str(cluster.spec.state),
+        # Longer than one chunk, so that Lookup has something to find.
+        "TEXT": "Tell me about the sea. " * 50,
+    }
+    calls = []
+    for command in commands(page):
+        if assignment := re.match(r"([A-Z]+)=", command):
+            env[assignment[1]] = await run(f'{command}\nprintf %s "${assignment[1]}"', env)
+        else:
+            calls.append(command)
+
+    answer = await stage.talker.complete(json.loads(env["TOKENS"]), 8)
+    await stage.facts.durable(answer.processed)
+    await listed(stage, answer.served.request_id)
+    env |= {"SEGUE_ROUTER": cluster.router_target, "SEGUE_CATALOG": cluster.catalog_target}
+    inline = [f"{command} --once" for command in re.findall(r"`(segue top[^`]*)`", page)]
+    inline += [f"{command} {answer.served.request_id}" for command in re.findall(r"`(segue decisions[^`]*) ID`", page)]
+
+    used = set()
+    for command in inline + calls:
+        parts = [part for part in EXPECTED if part in command]
+        assert len(parts) == 1, f"add the expected output of this command to EXPECTED: {command}"
+        output = await run(command, env)
+        assert re.search(EXPECTED[parts[0]], output), f"{command}\n{output}"
+        used.update(parts)
+    assert used == set(EXPECTED)
