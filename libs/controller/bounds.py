@@ -112,14 +112,17 @@ class Prefixes:
         self, request: GenerationRequest, chain: chains.Chain, runs: list[tuple[str, int]], index: ResidencyIndex
     ) -> None:
         """A resident prefix may end inside the next chunk."""
+        seen = 0  # longest first, so each worker is visited once however many pages it shares
         for parent, start in dict.fromkeys([(chain.head, chain.full_end), *runs, (chain.base, 0)]):
             last = min(request.processed, start + chains.CHUNK_TOKENS - 1)
-            for end in range(start + chains.TAIL_TOKENS, last + 1, chains.TAIL_TOKENS):
+            for end in reversed(range(start + chains.TAIL_TOKENS, last + 1, chains.TAIL_TOKENS)):
                 if end not in index.tail_ends:
                     continue
                 name = chains.node_hash(parent, request.tokens[start:end])
                 key = key_of(name)
-                for slot in bits(index.held.get(key, NOBODY).gpu):
+                fresh = index.held.get(key, NOBODY).gpu & ~seen
+                seen |= fresh
+                for slot in bits(fresh):
                     if self.device[slot] < end:
                         self.device[slot] = end
                         self.names[end] = name

@@ -27,7 +27,8 @@ def covered(
     knobs: FactKnobs = FACT_KNOBS,
 ) -> bool:
     """Whether such a worker is known, those in `avoid` left out."""
-    least = max(TAIL_TOKENS, request.processed - CHUNK_TOKENS + 1)
+    # Every worker soon holds the chat template's first pages; that must not hide a short conversation's stored tail.
+    least = max(TAIL_TOKENS, request.processed - CHUNK_TOKENS + 1, request.processed // 2)
     return any(
         _may_begin(fleet, worker, now_ms, knobs)
         for name in _ends(request, entry.chain, fleet.index.tail_ends, least)

@@ -197,8 +197,10 @@ def _led(of: Request, least: int) -> list[_Led]:
         if coming:
             found[slot] = coming
     for slot in np.nonzero(prefixes.device > least)[0].tolist():
-        end = int(prefixes.device[slot])
-        found.setdefault(slot, []).append((end, prefixes.names[end], of.now_ms))
+        # Peers fetch whole chunks: a page boundary inside one would never be reported as fetchable.
+        end = int(prefixes.device[slot]) // CHUNK_TOKENS * CHUNK_TOKENS
+        if end > least and end in prefixes.names:
+            found.setdefault(slot, []).append((end, prefixes.names[end], of.now_ms))
     led = [_Led(max(boundaries)[0], slot, boundaries) for slot, boundaries in found.items()]
     return sorted(led, key=lambda one: (-one.end, one.slot))
 

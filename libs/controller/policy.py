@@ -5,10 +5,10 @@
 Loading a lower tier runs off the device loop and overlaps the queue, hence the maximum. Every cost is what the worker
 itself has measured, and what it measures wrong persistently is corrected (`corrections`).
 
-Candidates within 1 % or 2 ms of the best are ordered by rendezvous hash of (request id, worker): deterministic and
-replayable, and two routers with one snapshot do not herd. Who would compute a long prefix that nobody has draws by the
-prefix instead, so that routers that do not talk choose one worker for it; who was held for such a prefix is dealt a
-seat (`Draw`, and see `holding`).
+Candidates within 1 % or 2 ms of the best are ordered by the length of their worker's resident prefix, then by
+rendezvous hash of (request id, worker): deterministic and replayable, and two routers with one snapshot do not herd.
+Who would compute a long prefix that nobody has draws by the prefix instead, so that routers that do not talk choose one
+worker for it; who was held for such a prefix is dealt a seat (`Draw`, and see `holding`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from blake3 import blake3
 
 from libs.controller.corrections import Correction
 from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
-from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, RankedCandidate
+from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, RankedCandidate, Tier
 
 _WORD = 2**64 - 1
 MIX_ADD, MIX_FIRST, MIX_SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
@@ -140,6 +140,10 @@ def _parted(request_id: str, scores: Sequence[Score], knobs: PolicyKnobs, draw: 
         # Within the band the worker is drawn by hash; of one worker's own candidates the quickest stays first.
         name = draw.name or request_id
         band.sort(key=lambda index: rendezvous(name, scores[index][2]))
+        if draw == BY_REQUEST:
+            # On a fast device a few pages save less time than the band is wide, but reusing them also saves memory.
+            resident = {scores[index][2]: scores[index][4] for index in band if scores[index][3] == Tier.GPU}
+            band.sort(key=lambda index: -resident.get(scores[index][2], 0))
     return band, others
 
 

@@ -1,7 +1,7 @@
 """The residency index: which worker holds which prefix boundary in device pages or host memory. Pure.
 
 Inverted (hash -> workers, by tier), so that a decision visits only the workers that hold something of the request's
-chain. A boundary is advertised by its worker at its exact end and at every chunk end before it; a running prefill's
+chain. A prefix is advertised at its end, at every chunk end and at recently used page ends; a running prefill's
 boundaries are advertised as INFLIGHT with an arrival time. What lies in host memory is advertised chunk by chunk, with
 the layer groups there.
 

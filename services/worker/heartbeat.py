@@ -17,10 +17,7 @@ come first: so a next turn sent at once finds it.
 from __future__ import annotations
 
 import asyncio
-import math
 import random
-import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from libs.controller.wire import TunnelCodec
@@ -55,12 +52,9 @@ class Heartbeats:
         *,
         interval_s: float = 1.0,
         hurry_s: float = 0.03,
-        flush_s: float = 0.02,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._interpreter, self._observer, self._codec = interpreter, observer, TunnelCodec()
-        self._interval_s, self._hurry_s, self._flush_s, self._clock = interval_s, hurry_s, flush_s, clock
-        self._flushed_s = -math.inf
+        self._interval_s, self._hurry_s = interval_s, hurry_s
         self._pairs: dict[str, _Pair] = {}
         self._by_tunnel: dict[int, str] = {}
         self._highest = 0
@@ -117,12 +111,12 @@ class Heartbeats:
         self._changed.set()
 
     def flush(self) -> None:
-        """What has changed must be known before what is sent next; at most every `flush_s`, else soon."""
-        if self._clock() - self._flushed_s < self._flush_s:
-            return self.hurry()
-        self._flushed_s = self._clock()
+        """Send a heartbeat now, ahead of the results of one device step.
+
+        Not rate-limited: a client may repeat its prompt as soon as it has the result.
+        """
         self._changed.clear()
-        return self.beat()
+        self.beat()
 
     async def run(self) -> None:
         """Sends on every pair's elected tunnel, about once per interval and soon after a change."""

@@ -249,7 +249,7 @@ async def test_describe_tells_what_the_worker_is_and_holds() -> None:
         assert said.endpoint.epoch == EPOCH
         assert said.endpoint.address == worker.target
         assert said.models[0].fingerprint == worker.model.fingerprint
-        assert {resident.end for resident in said.observation.resident} == {256, 288}
+        assert {resident.end for resident in said.observation.resident} == set(range(16, 289, 16))
         assert said.observation.snapshot
         assert all(pages.total == 256 for pages in said.pages.values())
 

@@ -9,6 +9,7 @@ the slow way.
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import pytest
@@ -42,7 +43,7 @@ class TwinRoute:
     """Branches that have yet to copy their partial page from here: it must stay until then."""
 
     def boundaries(self) -> set[int]:
-        return {b for b in range(256, self.end + 1, 256)} | {m for m in self.marks if m <= self.end}
+        return {b for b in range(PAGE, self.end + 1, PAGE)} | {m for m in self.marks if m <= self.end}
 
 
 class Twin:
@@ -53,20 +54,20 @@ class Twin:
         self.routes: list[TwinRoute] = []
         self.made = 0
 
-    def free(self) -> int:
-        return self.total - len({cell for route in self.routes for cell in route.cells})
+    def free(self, kept: Sequence[Cell] = ()) -> int:
+        return self.total - len({cell for route in self.routes for cell in route.cells}.union(kept))
 
-    def match(self, root: str, tokens: tuple[int, ...]) -> tuple[TwinRoute, int] | None:
+    def match(self, root: str, tokens: tuple[int, ...], limit: int) -> tuple[TwinRoute, int] | None:
         found = [
             (-b, route.holder is not None or route.end != b, route.number, route)
             for route in self.routes
             for b in route.boundaries()
-            if route.root == root and b < len(tokens) and route.tokens[:b] == tokens[:b]
+            if route.root == root and b <= limit and route.tokens[:b] == tokens[:b]
         ]
         return (min(found)[3], -min(found)[0]) if found else None
 
-    def reserve(self, who: int, root: str, tokens: tuple[int, ...], budget: int, now: float) -> int | None:
-        found = self.match(root, tokens)
+    def reserve(self, who: int, root: str, tokens: tuple[int, ...], budget: int, now: float, limit: int) -> int | None:
+        found = self.match(root, tokens, limit)
         route, boundary = found if found else (None, 0)
         pages = -(-(len(tokens) + budget - 1) // PAGE)
         claims = route is not None and route.holder is None and route.end == boundary
@@ -75,23 +76,22 @@ class Twin:
         def worth(old: TwinRoute) -> tuple[float, int]:
             return -(max(0.0, now - old.used) + 1e-3) * len(old.cells) / max(1.0, float(old.end)), old.number
 
-        idle = sorted((old for old in self.routes if not (old.holder or old.copying or old is route)), key=worth)
+        shared = route.cells[: boundary // PAGE] if route else []
+        kept = route if claims or boundary % PAGE else None
+        idle = sorted((old for old in self.routes if not (old.holder or old.copying or old is kept)), key=worth)
         before = list(self.routes)
-        while self.free() < need and idle:
+        while self.free(shared) < need and idle:
             self.routes.remove(idle.pop(0))
-        if self.free() < need:
+        if self.free(shared) < need:
             self.routes = before
-            return None
+            return self.reserve(who, root, tokens, budget, now, boundary // PAGE * PAGE) if boundary % PAGE else None
         if route is not None and claims:
             route.tokens, route.holder, route.used = tokens, who, now
             route.cells += [Cell() for _ in range(need)]
             return boundary
-        if route is not None:
-            route.used = now
-            if boundary % PAGE:
-                route.copying.add(who)
+        if route is not None and boundary % PAGE:
+            route.copying.add(who)
         self.made += 1
-        shared = route.cells[: boundary // PAGE] if route else []
         self.routes.append(
             TwinRoute(self.made, root, tokens, boundary, shared + [Cell() for _ in range(need)], now, holder=who)
         )
@@ -137,7 +137,7 @@ def test_pool_and_twin_agree(seed: int) -> None:
                 tokens = (*rng.choice(list(jobs.values()))[0], 77)
             budget = rng.choice([1, 20, 200])
             before = twin.made
-            expected = twin.reserve(number, root, tokens, budget, now)
+            expected = twin.reserve(number, root, tokens, budget, now, len(tokens) - 1)
             try:
                 made = pool.reserve(key(number), Wanted(Continuation("ff", root, ""), tokens, budget), now)
             except InsufficientPagesError:

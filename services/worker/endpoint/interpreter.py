@@ -348,6 +348,8 @@ class Interpreter(AbstractAsyncContextManager["Interpreter"]):
                 case JobPrefilled():
                     self._offer_ranges(assignment, self.pool.progress(assignment))
                     self._spans.prefilled(assignment)
+                    # Advertise the prompt early: an answer cut off by its client or a stop string awaits no result.
+                    self.on_change()
                     self._feed(PrefillDone(assignment, event.computed, event.drawing_ms, event.behind_ms))
                 case JobTokens():
                     self._offer_ranges(assignment, self.pool.progress(assignment, event.tokens))

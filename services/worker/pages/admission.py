@@ -83,32 +83,50 @@ class Admission:
         if wanted.resident > max(found, self._computing(hashes)):
             raise PrefixGoneError(wanted.resident, found)
         match, restore = self._connect(wanted, hashes, match)
+        while True:
+            try:
+                return Reserved(self._reserve(key, wanted, hashes, match, now), restore)
+            except InsufficientPagesError:
+                if match is None or not (partial := match.boundary % self._sizes.page):
+                    raise
+                # Copying a partial page keeps its whole source route resident. Recompute that page instead.
+                match = self._books.index.find(wanted.of.root, wanted.tokens, hashes, match.boundary - partial)
+
+    def _reserve(self, key: AssignmentId, wanted: Wanted, hashes: list[str], match: Match | None, now: float) -> int:
+        """Reserve the pages after `match` and return its length in tokens. Changes nothing if it raises."""
         boundary = match.boundary if match else 0
         claims = match is not None and match.route.holder is None and match.route.end == boundary
         budget_end = len(wanted.tokens) + max(1, wanted.max_new) - 1
         owed = [0] * len(self._groups) if match is None or claims else self._books.owed(match)
         demand = self.demand(match, claims, budget_end, owed)
-        self._make_room(demand, match.route if match else None, now)
-        spare = [frames.take(count) for frames, count in zip(self._books.frames, demand, strict=True)]
-        if match is not None and claims:
-            route = match.route
-            route.tokens, route.hashes = list(wanted.tokens), hashes
-        else:
-            route = self._new_route(wanted, hashes, now)
+        route = match.route if match is not None and claims else self._new_route(wanted, hashes, now)
         held = Reservation(
-            key, route, budget_end, boundary, claims, [self._first_new(match, claims)] * len(self._groups), spare
+            key, route, budget_end, boundary, claims, [self._first_new(match, claims)] * len(self._groups), []
         )
-        self._reservations[key] = route.holder = held
+        copies = not claims and boundary % self._sizes.page > 0
+        route.holder = held
+        if match is not None and not claims and not copies:
+            # Share before evicting, so that one common page does not protect the rest of a long source route.
+            self._books.share(held, match)
+        try:
+            self._make_room(demand, match.route if match is not None and copies else None, now)
+        except InsufficientPagesError:
+            route.holder = None
+            if not claims:
+                self.drop(route, EvictionReason.UNUSED, now)
+            raise
+        held.spare = [frames.take(count) for frames, count in zip(self._books.frames, demand, strict=True)]
+        route.tokens, route.hashes, route.last_used = list(wanted.tokens), hashes, now
+        self._reservations[key] = held
         self._books.admit(held)
         route.may_backfill = True
-        route.last_used = now
         if match is not None and not claims:
-            match.route.last_used = now
-            self._books.pay(match, spare, owed)
-            self._books.share(held, match)
+            self._books.pay(match, held.spare, owed)
+            if copies:
+                self._books.share(held, match)
         self._books.map_full(held)
         self._books.settle(route)
-        return Reserved(boundary, restore)
+        return boundary
 
     def adopt(self, held: Reservation) -> None:
         """Swaps what a fresh assignment shares for a longer prefix of another route, if its free pages allow."""
@@ -134,7 +152,6 @@ class Admission:
             while len(held.spare[g]) > needed:
                 frames.give_back(held.spare[g].pop())
             held.first_new[g] = first_new
-        match.route.last_used = route.last_used
         books.share(held, match)
         books.map_full(held)
         books.settle(route)

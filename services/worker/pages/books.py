@@ -102,14 +102,13 @@ class Books:
         self.refresh(route)
 
     def seal(self, route: Route) -> None:
-        """Lists the chunk boundaries the computation has passed."""
+        """Lists the page boundaries the computation has passed."""
         chunk = self.sizes.chunk
         while len(route.hashes) < len(route.tokens) // chunk:
             start = len(route.hashes) * chunk
             parent = route.hashes[-1] if route.hashes else route.of.root
             route.hashes.append(node_hash(parent, route.tokens[start : start + chunk]))
-        last = route.sealed // chunk
-        if last and route.hashes[last - 1] not in route.listed:
+        if route.sealed // self.sizes.page > route.listed.stop:
             self.index.update(route)
 
     def share(self, reservation: Reservation, match: Match) -> None:
@@ -134,6 +133,7 @@ class Books:
             source.sources += 1
             self.refresh(source)
         route.end = reservation.base = boundary
+        route.page_hashes = source.page_hashes[:full]
         # What was restored before is durable, whatever the source knows of it.
         route.offered = max(route.offered, min(source.offered, boundary // self.sizes.chunk * self.sizes.chunk))
         route.durable = max(route.durable, min(source.durable, boundary))

@@ -116,6 +116,7 @@ class PagePool:
             self._books.index.add_mark(route, route.end)
             self._trim(route, now)
             self._books.settle(route)
+            self._books.index.touch(route)
             return ranges
 
     def discard(self, key: AssignmentId, now: float) -> None:

@@ -89,8 +89,10 @@ class Route:
     """Branches that have not copied their partial page from here yet."""
     blocked: bool = True
     """Whether it may not be evicted; kept equal to `must_stay` by the pool."""
-    listed: dict[str, int] = field(default_factory=dict)
-    """Boundaries in the index: hash → end."""
+    page_hashes: list[str] = field(default_factory=list)
+    """Hash of the prefix that ends with each full computed page."""
+    listed: range = range(0)
+    """Logical pages whose ends are in the residency index."""
 
     @property
     def must_stay(self) -> bool:
