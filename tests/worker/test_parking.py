@@ -52,7 +52,7 @@ async def test_a_restore_that_fails_is_gone_on_with_as_a_computation_and_waited_
         restorer.gate.set()
         failed, result = await asyncio.gather(first.finish(), second.finish())
         assert failed.status is ResultStatus.COMPLETED and failed.usage.computed_tokens == 1_500
-        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (SHARED, 121)
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (1_392, 9)
         await worker.rest()
 
 
@@ -68,7 +68,7 @@ async def test_whose_restore_brings_nothing_waits_for_who_computes_the_same(resi
         await second.accepted()
         computed, result = await asyncio.gather(first.finish(), second.finish())
         assert computed.usage.computed_tokens == 1_500
-        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (SHARED, 121), "it is computed twice"
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (1_392, 9), "it is computed twice"
         await worker.rest()
 
 
@@ -83,7 +83,7 @@ async def test_whose_restore_brings_a_part_waits_for_who_computes_the_rest() -> 
         computed, result = await asyncio.gather(first.finish(), second.finish())
         assert computed.usage.computed_tokens == 1_500
         assert result.usage.restored_tokens == 256
-        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (SHARED, 121), "the rest is computed twice"
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (1_392, 9), "the rest is computed twice"
         await worker.rest()
 
 
@@ -113,7 +113,7 @@ async def test_a_slow_restore_is_waited_for_as_long_as_computing_takes_and_then_
         assert parked(worker) == 5
         results = await asyncio.gather(*(other.finish() for other in others))
         assert worker.worker.interpreter.machine.phase(first.offer.assignment) is Phase.RESTORING, "it never came"
-        assert [one.usage.computed_tokens for one in results] == [1_401, *[121] * 4]
+        assert [one.usage.computed_tokens for one in results] == [1_401, *[9] * 4]
         assert restorer.gate is not None
         restorer.gate.set()
         assert (await first.finish()).usage.restored_tokens == 1_488
@@ -162,7 +162,7 @@ async def test_when_one_after_the_other_gives_up_the_next_goes_on_from_what_they
             assert (await exchanges[number].finish()).status is ResultStatus.CANCELLED
         results = [await exchange.finish() for exchange in exchanges[3:]]
         computed = [result.usage.computed_tokens for result in results]
-        assert computed[0] <= 1_501 and computed[1] == 221
+        assert computed[0] <= 1_501 and computed[1] == 13
         await worker.rest()
 
 
@@ -177,7 +177,7 @@ async def test_a_lost_tunnel_takes_the_leader_and_those_of_another_go_on() -> No
             await has_lane(worker, first)
             assert parked(worker) == 3
         results = [await exchange.finish() for exchange in exchanges]
-        assert [result.usage.computed_tokens for result in results[1:]] == [221, 221]
+        assert [result.usage.computed_tokens for result in results[1:]] == [13, 13]
         await worker.rest()
 
 
@@ -193,13 +193,11 @@ async def test_the_queue_counts_what_is_parked_and_what_is_restored_once() -> No
         for i in range(2):
             await (await router.offer((*PROMPT[:1_400], 7 + i), 3, name=f"p{i}")).accepted()
         assert parked(worker) == 2
-        assert worker.worker.interpreter.load().queue_ms == (12 + 2 * 121) * 4.0
+        assert worker.worker.interpreter.load().queue_ms == (12 + 2 * 9) * 4.0
         assert restorer.gate is not None
         restorer.gate.set()
         await until(lambda: not parked(worker))
-        assert worker.worker.interpreter.load().queue_ms <= (12 + 2 * 121) * 4.0, (
-            "what they share is not computed again"
-        )
+        assert worker.worker.interpreter.load().queue_ms <= (12 + 2 * 9) * 4.0, "what they share is not computed again"
 
 
 async def test_a_hundred_that_wait_are_looked_at_when_there_is_news_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,9 +214,8 @@ async def test_a_hundred_that_wait_are_looked_at_when_there_is_news_for_them(mon
         exchanges = [await router.offer((*PROMPT, 7, i), 2, name=f"r{i}") for i in range(101)]
         results = await asyncio.gather(*(exchange.finish() for exchange in exchanges))
         assert worker.worker.interpreter.parking.most == 100
-        # Those whose turn comes when another has ended begin behind its last whole tail, farther on.
         assert results[0].usage.computed_tokens == 1_502
-        assert {result.usage.computed_tokens for result in results[1:]} <= {222, 14}
+        assert {result.usage.computed_tokens for result in results[1:]} == {14}
         # Once when they came, once when the prefix was there; the leader passed many boundaries before.
         assert worker.worker.engine.runtime.steps > 50  # type: ignore[attr-defined]
         assert max(asked.values()) <= 3
@@ -259,13 +256,13 @@ async def test_who_has_waited_too_long_is_still_known_to_begin_behind_what_is_th
     pages = pool.job_pages(key(1))
     pages.begin()
     assert parking.park(Job(key(2), GenerationRequest("r2", "m", tokens, 1_101, 1), pool.job_pages(key(2))))
-    for end in (512, 1_024):
+    for end in (512, 1_024, 1_088):
         await asyncio.sleep(0)  # for its timer
         assert not submitted
         pages.prepare(end)
         pages.computed(end)
         parking.look()
-    assert [job.likely for job in submitted] == [1_024]
+    assert [job.likely for job in submitted] == [1_088]
 
 
 @given(st.lists(st.sampled_from("ab"), max_size=12), st.lists(st.sampled_from("ab"), max_size=12), st.integers(0, 12))

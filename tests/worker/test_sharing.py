@@ -26,8 +26,8 @@ async def test_the_same_prompt_at_the_same_time_is_computed_once() -> None:
     async with running(**COSTS) as worker, routing(worker) as router:
         exchanges = [await router.offer((*DOCUMENT, 5 + i), 3, name=f"r{i}") for i in range(3)]
         results = await asyncio.gather(*(exchange.finish() for exchange in exchanges))
-        assert [result.usage.computed_tokens for result in results] == [1_001, 233, 233]
-        assert [result.usage.cached_tokens for result in results] == [0, 768, 768]
+        assert [result.usage.computed_tokens for result in results] == [1_001, 9, 9]
+        assert [result.usage.cached_tokens for result in results] == [0, 992, 992]
         assert [exchange.tokens for exchange in exchanges] == [[0, 1, 2]] * 3
         await worker.rest()
 
@@ -38,7 +38,7 @@ async def test_an_inflight_prefix_can_be_offered_and_counts() -> None:
         assert (await first.accepted()).accepted
         second = await router.offer((*DOCUMENT, 7), 3, name="r2", tier=Tier.INFLIGHT, cached=768)
         assert (await second.accepted()).accepted
-        assert (await second.finish()).usage.cached_tokens == 768
+        assert (await second.finish()).usage.cached_tokens == 992
         await first.finish()
         await worker.rest()
 
@@ -111,7 +111,10 @@ def test_every_boundary_that_is_held_is_found(windows: tuple[int, ...], length: 
 
 def test_a_hash_alone_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """With every chunk hashed alike, tokens still decide."""
-    monkeypatch.setattr("services.worker.pages.pool.chunk_hashes", lambda root, tokens: ["ab"] * (len(tokens) // 256))
+    monkeypatch.setattr(
+        "services.worker.pages.pool.chunk_hashes", lambda root, tokens: ["ab" * 32] * (len(tokens) // 256)
+    )
+    monkeypatch.setattr("services.worker.pages.residency.node_hash", lambda parent, tokens: "ab" * 32)
     pool = pool_of(0)
     computed(pool, 1, DOCUMENT[:512])
     assert computed(pool, 2, tuple(reversed(DOCUMENT))[:513]) == 0
@@ -190,6 +193,6 @@ def test_what_a_restore_brought_is_not_written_again_by_who_then_adopts_more() -
     # The device is one iteration ahead of the news: nothing of this is offered yet.
     pages.prepare(800)
     pages.computed(800)
-    assert pool.begin(key(2)).start == 768
+    assert pool.begin(key(2)).start == 800
     assert [(found.start, found.end) for found in pool.progress(key(2))] == [(512, 768)]
     pool.check_integrity()

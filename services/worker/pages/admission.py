@@ -160,21 +160,31 @@ class Admission:
         """See PagePool.awaits."""
         route, chunk = held.route, self._sizes.chunk
         mine = route.hashes[: (len(route.tokens) - 1) // chunk]
-        leader, most = None, route.end // chunk
+        leader, most, boundary = None, route.end // chunk, 0
         for key, other in self._reservations.items():
             if other is held:
                 break
             if len(other.route.hashes) <= most or len(mine) <= most or other.route.hashes[most] != mine[most]:
                 continue  # goes no farther on this one's way than what is known to be coming
             count = _common(other.route.hashes, mine)
-            if other.route.end < count * chunk and key not in without:
-                leader, most = key, count
+            end = self._last_common_page(route, other.route, count * chunk)
+            if other.route.end < end and key not in without:
+                leader, most, boundary = key, count, end
         if leader is None:
             return None
         self.seal_all()
         match = self._books.index.find(route.of.root, route.tokens, route.hashes, len(route.tokens) - 1)
-        boundary = most * chunk
-        return None if match is not None and match.boundary >= boundary else Awaited(leader, mine[most - 1], boundary)
+        if match is not None and match.boundary >= boundary:
+            return None
+        tail = route.tokens[most * chunk : boundary]
+        return Awaited(leader, node_hash(mine[most - 1], tail) if tail else mine[most - 1], boundary)
+
+    def _last_common_page(self, route: Route, other: Route, end: int) -> int:
+        """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `route`."""
+        page = self._sizes.page
+        while end + page < len(route.tokens) and route.tokens[end : end + page] == other.tokens[end : end + page]:
+            end += page
+        return end
 
     def demand(self, match: Match | None, claims: bool, budget_end: int, owed: Sequence[int]) -> list[int]:
         """New pages by group. A branch that leaves its match inside a page needs that page anew: copy-on-write."""

@@ -191,7 +191,7 @@ class PagePool:
             return [key for key, wait in waits.items() if wait.leader not in under_way or there(wait.hash)]
 
     def has(self, digest: str) -> bool:
-        """Whether a full chunk is there, computed."""
+        """Whether the page boundary with this hash is there, computed."""
         with self._lock:
             return self._books.index.has(digest)
 

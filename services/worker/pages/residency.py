@@ -107,7 +107,7 @@ class ResidencyIndex:
         return None
 
     def has(self, digest: str) -> bool:
-        """Whether a continuation can begin at the end of the full chunk of this hash."""
+        """Whether a continuation can begin at the page boundary with this hash."""
         return digest in self._pages
 
     def update(self, route: Route) -> None:
