@@ -280,6 +280,16 @@ def test_two_routers_choose_the_same_workers_for_a_new_prefix_and_hold_the_rest(
     assert {one.reason: one.count for one in held.pruned}["held"] >= 6
 
 
+def test_a_hold_names_a_whole_chunk_even_if_the_leader_has_more_pages() -> None:
+    wanted = asked("x", shared=2_100, own=1)
+    chain = candidates.variant(MODEL, wanted).chain
+    resident = tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in chain.nodes)
+    assert resident[-1].end == 2_096
+    fleet = observe(a_fleet(), heartbeat("w0", tiers=TIERS, resident=resident))
+    hold = plan(fleet, wanted, herd=rx.Herd(prefix=chain.head, tokens=2_048, seat=1, patience_ms=1_000.0)).hold
+    assert hold is not None and (hold.prefix, hold.tokens) == (chain.head, 2_048)
+
+
 def test_different_prompts_are_not_drawn_to_the_same_worker() -> None:
     fleet = a_fleet(40)
     chosen = set()
