@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from tests.worker_storage.conftest import register
 from tests.worker_storage.rig import draw_tokens, worker
 
 
@@ -22,6 +23,7 @@ async def test_checkpoints_continue_and_lost_replicas_are_withdrawn(catalog, mod
         return node
 
     async with worker(model, root, bucket, catalog.target) as one:
+        await register(catalog, model, node=(root / "node").read_text())
         assert (await checkpoint(one, before)).replicas
         shutil.rmtree(root)
         if not recoverable:
@@ -33,3 +35,5 @@ async def test_checkpoints_continue_and_lost_replicas_are_withdrawn(catalog, mod
     async with worker(model, root, bucket, catalog.target, local=False) as other:
         (node,) = await other.lookup(before)
         assert not node.replicas
+        (node,) = await other.lookup(after)
+        assert bool(node.replicas) == recoverable
