@@ -20,15 +20,19 @@ from starlette.types import Receive, Scope, Send
 from libs.service import telemetry
 from libs.service.logs import get_logger
 from services.ingress.errors import ApiError, internal, overloaded
-from services.ingress.http_io import ClientGoneError, EventStream, JsonAnswer
+from services.ingress.http_io import ClientGoneError, EventStream, JsonAnswer, read_body
+from services.ingress.json_limits import estimate_memory
+from services.ingress.limits import MemoryBudget, Reservation, offload
 from services.ingress.memo import TurnMemo
 from services.ingress.metrics import RequestMetrics
 from services.ingress.model_directory import ModelDirectory
+from services.ingress.schemas import R, parse
 from services.ingress.settings import IngressSettings
 from services.ingress.tenants import Tenant, Tenants
 from services.ingress.upstream import Upstream
 
 _CLIENT_GONE = 499
+_INLINE_BODY_BYTES = 32 << 10
 
 log = get_logger(__name__)
 
@@ -48,6 +52,7 @@ class Api:
     memo: TurnMemo
     tenants: Tenants
     metrics: RequestMetrics
+    memory: MemoryBudget
     closing: asyncio.Event = field(default_factory=asyncio.Event)
     why_not_ready: str = "starting"
 
@@ -60,6 +65,7 @@ class Exchange:
     request: Request
     receive: Receive
     send: Send
+    memory: Reservation
     stream: EventStream | None = None
 
     @property
@@ -74,6 +80,18 @@ class Exchange:
     def tenant(self, tenants: Tenants) -> Tenant:
         """Raises ApiError (401)."""
         return tenants.of(self.request.headers.get("authorization"))
+
+    async def body(self, shape: type[R], max_bytes: int) -> R:
+        """Read, measure and parse the body, reserving memory before each step.
+
+        Raises:
+            ApiError: 400, 408, 413 or 429.
+            ClientGoneError: If the client disconnects first.
+        """
+        raw = await read_body(self.request, max_bytes, self.memory)
+        small = len(raw) <= _INLINE_BODY_BYTES
+        self.memory.add(await offload(lambda: estimate_memory(raw), inline=small))
+        return await offload(lambda: parse(shape, raw), inline=small)
 
     def open_stream(self, stall_s: float) -> EventStream:
         self.stream = EventStream(self.send, self.headers, stall_s)
@@ -93,15 +111,15 @@ class Endpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        exchange = Exchange(new_request_id(), request, receive, send)
+        exchange = Exchange(new_request_id(), request, receive, send, Reservation(self._api.memory))
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._name, "segue.request_id": exchange.id}
         with telemetry.span(f"{request.method} {self._name}", attributes, parent=parent, kind=SpanKind.SERVER) as span:
-            code = await self._answer(scope, exchange, span)
+            code = await self._answer(exchange, span)
             span.set_attribute("http.response.status_code", code)
         self._api.metrics.requests.labels(self._name, str(code)).inc()
 
-    async def _answer(self, scope: Scope, exchange: Exchange, span: Span) -> int:
+    async def _answer(self, exchange: Exchange, span: Span) -> int:
         counters = self._api.metrics.counters
         counters.running += self._counts
         try:
@@ -110,22 +128,25 @@ class Endpoint:
             answer = await self._handler(self._api, exchange)
             if answer is None:
                 return 200
-            await answer(scope, exchange.receive, exchange.send)
+            await answer.send(exchange.send, self._api.settings.client_stall_s)
             return answer.status
-        except ClientGoneError:
+        except ClientGoneError as error:
+            _drop_tracebacks(error)
             counters.disconnects += 1
             span.set_attribute("segue.client_gone", True)
             return _CLIENT_GONE
         except ApiError as error:
-            return await self._refuse(scope, exchange, error, span)
+            _drop_tracebacks(error)
+            return await self._refuse(exchange, error, span)
         except Exception as error:
             log.error("request failed", request_id=exchange.id, endpoint=self._name, exc_info=error)
             span.record_exception(error)
-            return await self._refuse(scope, exchange, internal(exchange.id), span)
+            return await self._refuse(exchange, internal(exchange.id), span)
         finally:
+            exchange.memory.release()
             counters.running -= self._counts
 
-    async def _refuse(self, scope: Scope, exchange: Exchange, error: ApiError, span: Span) -> int:
+    async def _refuse(self, exchange: Exchange, error: ApiError, span: Span) -> int:
         if error.status >= 500:
             span.set_status(Status(StatusCode.ERROR, error.message))
         stream = exchange.stream
@@ -136,8 +157,18 @@ class Endpoint:
                 await stream.close()
             else:
                 answer = JsonAnswer(error.body(), error.status, exchange.headers | error.headers())
-                await answer(scope, exchange.receive, exchange.send)
+                await answer.send(exchange.send, self._api.settings.client_stall_s)
         except ClientGoneError:
             self._api.metrics.counters.disconnects += 1
             return _CLIENT_GONE
         return error.status
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Free a failed request's body now rather than at some later garbage collection.
+
+    An exception that passed through a task or future is in a reference cycle with the frames that hold the body.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__

@@ -9,13 +9,14 @@ from services.ingress.answering import answer_streamed, answer_whole
 from services.ingress.api import Api, Exchange
 from services.ingress.errors import bad_request
 from services.ingress.generation import Origin, plan
-from services.ingress.http_io import JsonAnswer, read_body, while_connected
+from services.ingress.http_io import JsonAnswer, while_connected
+from services.ingress.limits import PromptMeter, Reservation
 from services.ingress.memo import Scope
 from services.ingress.metrics import RequestCounters
 from services.ingress.model_directory import ServedModel
 from services.ingress.prompts import ChatPrompt, NoChatTemplateError, chat_prompt, remember_turn
 from services.ingress.responses import Envelope
-from services.ingress.schemas import ChatBody, Message, parse
+from services.ingress.schemas import ChatBody, Message
 from services.ingress.template import Message as TemplateMessage
 from services.ingress.template import TemplateRefusedError
 from services.ingress.tenants import Tenant
@@ -23,14 +24,14 @@ from services.ingress.tenants import Tenant
 
 async def chat_completions(api: Api, exchange: Exchange) -> JsonAnswer | None:
     tenant = exchange.tenant(api.tenants)
-    body = parse(ChatBody, await read_body(exchange.request, int(api.settings.max_body_bytes)))
+    body = await exchange.body(ChatBody, int(api.settings.max_body_bytes))
     model = await api.directory.find(body.model)
     return await while_connected(exchange.receive, api.closing, _chat(api, exchange, tenant, body, model))
 
 
 async def _chat(api: Api, exchange: Exchange, tenant: Tenant, body: ChatBody, model: ServedModel) -> JsonAnswer | None:
     scope = Scope(tenant.id, model.name)
-    prompt = await render(api, model, scope, body.messages)
+    prompt = await render(api, model, scope, body.messages, exchange.memory)
     _count(api.metrics.counters, prompt)
     named = "max_tokens" if body.max_completion_tokens is None else "max_completion_tokens"
     choice = plan(
@@ -54,10 +55,13 @@ async def _chat(api: Api, exchange: Exchange, tenant: Tenant, body: ChatBody, mo
     return answer
 
 
-async def render(api: Api, model: ServedModel, scope: Scope, messages: Sequence[Message]) -> ChatPrompt:
-    """The prompt of a conversation. Raises ApiError (400) if the template does not take it."""
+async def render(
+    api: Api, model: ServedModel, scope: Scope, messages: Sequence[Message], memory: Reservation
+) -> ChatPrompt:
+    """The prompt of a conversation. Raises ApiError if the template refuses it or it is too long."""
+    meter = PromptMeter(model.max_context, "messages", memory)
     try:
-        return await chat_prompt(model.text, api.memo, scope, [_plain(message) for message in messages])
+        return await chat_prompt(model.text, api.memo, scope, [_plain(message) for message in messages], meter)
     except (NoChatTemplateError, TemplateRefusedError) as error:
         raise bad_request(f"Invalid 'messages': {error}.", "messages", "invalid_value") from None
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 from services.ingress.answering import answer_streamed, answer_whole
 from services.ingress.api import Api, Exchange
 from services.ingress.errors import bad_request
 from services.ingress.generation import Choice, Origin, plan
-from services.ingress.http_io import JsonAnswer, read_body, while_connected
+from services.ingress.http_io import JsonAnswer, while_connected
+from services.ingress.limits import PromptMeter, Reservation, check_context
 from services.ingress.model_directory import ServedModel
 from services.ingress.responses import Envelope
-from services.ingress.schemas import CompletionBody, parse
+from services.ingress.schemas import CompletionBody
 from services.ingress.tenants import Tenant
 
 # What the API has always had; chats go on until the model ends them.
@@ -20,7 +22,7 @@ _DEFAULT_MAX_TOKENS = 16
 
 async def completions(api: Api, exchange: Exchange) -> JsonAnswer | None:
     tenant = exchange.tenant(api.tenants)
-    body = parse(CompletionBody, await read_body(exchange.request, int(api.settings.max_body_bytes)))
+    body = await exchange.body(CompletionBody, int(api.settings.max_body_bytes))
     model = await api.directory.find(body.model)
     return await while_connected(exchange.receive, api.closing, _complete(api, exchange, tenant, body, model))
 
@@ -31,7 +33,9 @@ async def _complete(
     origin = Origin(exchange.id, tenant, api.settings.request_deadline_s)
     choices: list[Choice] = []
     for index, prompt in enumerate(body.prompts):
-        ids = await prompt_ids(model, prompt)
+        if index:
+            await asyncio.sleep(0)  # short prompts are tokenized inline; let streams run between them
+        ids = await prompt_ids(model, prompt, exchange.memory)
         choices.append(
             plan(body, body.max_tokens, _DEFAULT_MAX_TOKENS, model, origin, ids, model.text.stop_ids, index=index)
         )
@@ -43,10 +47,11 @@ async def _complete(
     return answer
 
 
-async def prompt_ids(model: ServedModel, prompt: str | list[int]) -> list[int]:
-    """Token ids of a raw prompt; given ids are taken as they are. Raises ApiError (400)."""
+async def prompt_ids(model: ServedModel, prompt: str | list[int], memory: Reservation) -> list[int]:
+    """Token ids of a raw prompt; given ids are taken as they are. Raises ApiError (400, 413, 429)."""
     if isinstance(prompt, str):
-        return await model.text.encode_prompt(prompt)
+        return await model.text.encode_prompt(prompt, PromptMeter(model.max_context, "prompt", memory))
+    check_context(len(prompt), model.max_context, "prompt")
     beyond = next((token for token in prompt if token >= model.vocab_size), None)
     if beyond is not None:
         raise bad_request(

@@ -12,6 +12,14 @@ from dataclasses import dataclass
 import grpc
 
 
+def abbreviate(text: str, max_characters: int = 200) -> str:
+    """Cut the middle out of a long text, so that an error never echoes a huge value."""
+    if len(text) <= max_characters:
+        return text
+    kept = (max_characters - 3) // 2
+    return f"{text[:kept]}...{text[-kept:]}"
+
+
 @dataclass
 class ApiError(Exception):
     """A request cannot be served; what the client is told."""
@@ -22,6 +30,9 @@ class ApiError(Exception):
     param: str | None = None
     code: str | None = None
     retry_after_s: float | None = None
+
+    def __post_init__(self) -> None:
+        self.message = abbreviate(self.message, 1_000)
 
     def body(self) -> dict[str, dict[str, str | None]]:
         return {"error": {"message": self.message, "type": self.type, "param": self.param, "code": self.code}}
@@ -39,7 +50,10 @@ def bad_request(message: str, param: str | None = None, code: str | None = None)
 
 def model_not_found(name: str, why: str = "does not exist") -> ApiError:
     return ApiError(
-        404, f"The model `{name}` {why}: GET /v1/models lists what is served.", param="model", code="model_not_found"
+        404,
+        f"The model `{abbreviate(name)}` {why}: GET /v1/models lists what is served.",
+        param="model",
+        code="model_not_found",
     )
 
 

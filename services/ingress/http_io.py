@@ -12,38 +12,55 @@ from collections.abc import Coroutine, Mapping
 from typing import Any, TypeVar
 
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
+from starlette.types import Receive, Send
 
 from services.ingress.errors import ApiError, unavailable
+from services.ingress.limits import Reservation
 
 T = TypeVar("T")
 
 _BODY_WITHIN_S = 60.0
+_SLICE_BYTES = 16 << 10
 
 
 class ClientGoneError(Exception):
     """The client has closed its connection, or takes nothing any more: there is nobody to answer."""
 
 
-async def read_body(request: Request, limit: int) -> bytes:
-    """The whole body. Raises ApiError (413, 408), ClientGoneError."""
+async def read_body(request: Request, limit: int, memory: Reservation) -> bytes:
+    """Read a body of at most `limit` bytes. Memory is reserved as bytes arrive, so a declared length holds none.
+
+    Raises:
+        ApiError: 413 if the body is too large, 408 if it is too slow, 429 if there is no memory for it.
+        ClientGoneError: If the client disconnects first.
+    """
     declared = request.headers.get("content-length", "")
     if declared.isdigit() and int(declared) > limit:
         raise _too_large(limit)
     body = bytearray()
+    more = True
     try:
         async with asyncio.timeout(_BODY_WITHIN_S):
-            while True:
+            while more:
                 message = await request.receive()
                 if message["type"] == "http.disconnect":
                     raise ClientGoneError
-                body += message.get("body", b"")
+                size, more = len(message["body"]), message.get("more_body", False)
+                body += message.pop("body")
                 if len(body) > limit:
                     raise _too_large(limit)
-                if not message.get("more_body", False):
-                    return bytes(body)
+                try:
+                    memory.add(size)
+                except ApiError:
+                    body.clear()
+                    memory.release()
+                    # Answered in mid-upload, a client with `Connection: close` would see a reset, not the status.
+                    while more:
+                        more = (await request.receive()).get("more_body", False)
+                    raise
     except TimeoutError:
         raise ApiError(408, f"The body did not arrive within {_BODY_WITHIN_S:g} s.", code="timeout") from None
+    return bytes(body)
 
 
 def _too_large(limit: int) -> ApiError:
@@ -109,11 +126,15 @@ class EventStream:
         await self._pass({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def _pass(self, message: dict[str, Any]) -> None:
-        try:
-            async with asyncio.timeout(self._stall_s):
-                await self._send(message)
-        except (TimeoutError, OSError):
-            raise ClientGoneError from None
+        await _send_within(self._send, message, self._stall_s)
+
+
+async def _send_within(send: Send, message: dict[str, Any], stall_s: float) -> None:
+    try:
+        async with asyncio.timeout(stall_s):
+            await send(message)
+    except (TimeoutError, OSError):
+        raise ClientGoneError from None
 
 
 class JsonAnswer:
@@ -127,9 +148,18 @@ class JsonAnswer:
             "content-length": str(len(self._body)),
         }
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": self.status, "headers": raw_headers(self._headers)})
-        await send({"type": "http.response.body", "body": self._body})
+    async def send(self, send: Send, stall_s: float) -> None:
+        """Send in slices, so that an unread answer cannot outlive its request in the connection's write buffer.
+
+        Raises:
+            ClientGoneError: If the client reads nothing for `stall_s` seconds.
+        """
+        head = {"type": "http.response.start", "status": self.status, "headers": raw_headers(self._headers)}
+        await _send_within(send, head, stall_s)
+        for start in range(0, len(self._body), _SLICE_BYTES):
+            end = start + _SLICE_BYTES
+            part = {"type": "http.response.body", "body": self._body[start:end], "more_body": end < len(self._body)}
+            await _send_within(send, part, stall_s)
 
 
 def raw_headers(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:

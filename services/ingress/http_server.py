@@ -7,14 +7,18 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Iterator
+from functools import partial
+from typing import cast
 
 import uvicorn
 from starlette.types import ASGIApp
 
 from libs.service.errors import StartError
+from services.ingress.http_protocol import BoundedProtocol
 
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
+_SPARE_CONNECTIONS = 2_048  # beyond max_requests: keep-alive connections, probes, requests being refused
 _KEEP_ALIVE_S = 75
 _UP_WITHIN_S = 10.0
 
@@ -37,7 +41,7 @@ class _Server(uvicorn.Server):
 class HttpServer:
     """One listening socket. `run` serves until `stop`."""
 
-    def __init__(self, app: ASGIApp, listen: str) -> None:
+    def __init__(self, app: ASGIApp, listen: str, max_requests: int) -> None:
         """Binds. Raises StartError."""
         host, _, port = listen.rpartition(":")
         host = host.strip("[]")
@@ -54,10 +58,11 @@ class HttpServer:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
+        protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS)
         self._server = _Server(
             uvicorn.Config(
                 app,
-                http="h11",
+                http=cast("type[asyncio.Protocol]", protocol),
                 ws="none",
                 loop="none",
                 lifespan="off",

@@ -22,8 +22,13 @@ from array import array
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 _ENTRY_BYTES = 256  # digest, object and dictionary overhead, about
+_TOTAL_BYTES = 64 << 20
+# A look-up runs on the event loop before the prompt's length is known. Stopping it early costs only cache hits.
+_MAX_BOUNDARIES = 1 << 14
+_MAX_BOUNDARY_CHARACTERS = 256
 
 
 @dataclass(frozen=True)
@@ -69,13 +74,14 @@ class _Table:
     def __init__(self) -> None:
         self.entries: OrderedDict[bytes, Entry] = OrderedDict()
         self.bytes = 0
+        self.max_text_length = 0
 
 
 class TurnMemo:
     """All scopes' turns. Not thread-safe: used from one event loop."""
 
     def __init__(self, bytes_per_scope: int, max_scopes: int) -> None:
-        """Memory is at most their product. 0 bytes = remember nothing."""
+        """All scopes together hold at most 64 MiB, or `bytes_per_scope` if that is more. 0 bytes = remember nothing."""
         self._limit = bytes_per_scope
         self._max_scopes = max_scopes
         self._tables: OrderedDict[Scope, _Table] = OrderedDict()
@@ -91,7 +97,8 @@ class TurnMemo:
             return None
         self._tables.move_to_end(scope)
         found: tuple[Entry, int] | None = None
-        for at, digest in _digests(text, boundary):
+        searched = text[: table.max_text_length + _MAX_BOUNDARY_CHARACTERS]
+        for at, digest in islice(_digests(searched, boundary), _MAX_BOUNDARIES):
             entry = table.entries.get(digest)
             if entry is not None:
                 found = (entry, at)
@@ -118,10 +125,13 @@ class TurnMemo:
             return
         table.entries[digest] = entry
         table.bytes += entry.bytes
+        table.max_text_length = max(table.max_text_length, len(text))
         self._touch(table, entry)
         while table.bytes > self._limit:
             _, evicted = table.entries.popitem(last=False)
             table.bytes -= evicted.bytes
+        while self.bytes > max(_TOTAL_BYTES, self._limit):
+            self._tables.popitem(last=False)
 
     @staticmethod
     def _touch(table: _Table, entry: Entry) -> None:

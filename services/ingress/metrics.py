@@ -22,6 +22,9 @@ class RequestCounters:
         default=0, metadata={"help": "Prompt tokens whose attention state was not computed anew"}
     )
     completion_tokens: int = field(default=0, metadata={"help": "Tokens generated for finished requests"})
+    request_memory_bytes: int = field(
+        default=0, metadata={"help": "Memory reserved by requests in flight", "kind": "gauge"}
+    )
     memo_hits: int = field(default=0, metadata={"help": "Chat prompts that began with a remembered turn"})
     memo_misses: int = field(default=0, metadata={"help": "Chat prompts with an answer in them that did not"})
     memo_spliced_tokens: int = field(default=0, metadata={"help": "Prompt tokens taken from the turn memo"})

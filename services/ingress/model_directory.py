@@ -99,13 +99,15 @@ class ModelDirectory:
         return found
 
     async def _refresh(self) -> bool:
-        self._asked = asyncio.get_running_loop().time()
         try:
             answer: ListModelsResponse = await self._stub.ListModels(ListModelsRequest(), timeout=_CALL_S)
         except grpc.aio.AioRpcError as error:
             self.counters.failures += 1
             log.debug("catalog does not answer", code=error.code().name, detail=error.details())
             return False
+        finally:
+            # Counted from the call's end, or every request queued in `find` would wait out a timeout of its own.
+            self._asked = asyncio.get_running_loop().time()
         self.counters.refreshes += 1
         self._take(answer)
         return True

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from services.ingress.detokenizer import Detokenizer
+from services.ingress.limits import PromptMeter, offload
 from services.ingress.memo import Entry, Scope, TurnMemo
 from services.ingress.template import Message, TemplateRefusedError
 from services.ingress.text_model import TextModel
+
+_INLINE_MESSAGES = 128
+_INLINE_CHARACTERS = 1 << 18
 
 
 class NoChatTemplateError(ValueError):
@@ -28,15 +33,20 @@ class ChatPrompt:
     """How many ids came from it."""
 
 
-async def chat_prompt(model: TextModel, memo: TurnMemo, scope: Scope, messages: Sequence[Message]) -> ChatPrompt:
-    """Renders and tokenizes. Raises NoChatTemplateError, TemplateRefusedError."""
+async def chat_prompt(
+    model: TextModel, memo: TurnMemo, scope: Scope, messages: Sequence[Message], meter: PromptMeter | None = None
+) -> ChatPrompt:
+    """Renders and tokenizes. Raises NoChatTemplateError, TemplateRefusedError, and ApiError as `encode` does."""
     if model.template is None:
         raise NoChatTemplateError(f"model {model.name} has no chat template: use /v1/completions, or configure one")
-    text = model.template.render(messages, add_generation_prompt=True)
+    small = len(messages) <= _INLINE_MESSAGES and sum(len(one["content"]) for one in messages) <= _INLINE_CHARACTERS
+    text = await offload(partial(model.template.render, messages, add_generation_prompt=True), inline=small)
     found = memo.longest(scope, text, model.boundary)
     if found is None:
-        return ChatPrompt(tuple(messages), text, await model.encode(text), None, 0)
-    ids = found.ids + await model.encode(text[found.length :])
+        return ChatPrompt(tuple(messages), text, await model.encode(text, meter), None, 0)
+    if meter is not None:
+        meter.add(len(found.ids))
+    ids = found.ids + await model.encode(text[found.length :], meter)
     return ChatPrompt(tuple(messages), text, ids, found.entry, len(found.ids))
 
 

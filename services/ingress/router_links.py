@@ -121,7 +121,8 @@ class RouterLinks:
             except (OSError, TimeoutError) as error:
                 self.counters.resolve_failures += 1
                 log.warning("router name cannot be resolved", router=router, reason=str(error) or "timed out")
-                return self._wanted | found
+                found = {known: name for known, name in self._wanted.items() if name in (host, "")} | found
+                continue
             for family, _, _, _, address in answers:
                 literal = f"[{address[0]!s}]" if family == socket.AF_INET6 else str(address[0])
                 found.setdefault(f"{literal}:{address[1]!s}", "" if host == address[0] else host)

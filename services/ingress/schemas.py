@@ -6,7 +6,8 @@ Values are as the OpenAI API has them. A field may be null where that API has it
 
 from __future__ import annotations
 
-import json
+import codecs
+from itertools import islice
 from typing import Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import (
@@ -20,8 +21,9 @@ from pydantic import (
     ValidationError,
     model_validator,
 )
+from pydantic_core import from_json
 
-from services.ingress.errors import ApiError, bad_request
+from services.ingress.errors import ApiError, abbreviate, bad_request
 
 R = TypeVar("R", bound=BaseModel)
 
@@ -30,10 +32,19 @@ TokenId = Annotated[StrictInt, Field(ge=0, le=0xFFFF_FFFF)]
 StopString = Annotated[StrictStr, Field(min_length=1, max_length=1_000)]
 
 _MAX_PROMPTS = 16
+# Without fail_fast, pydantic builds an error for every bad item in every branch of a union.
+_NON_EMPTY = Field(min_length=1, fail_fast=True)
 
 
 class _Body(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _bound_unknown_fields(cls, given: object) -> object:
+        """Avoid an error per unknown key: one key more than there are fields includes the first unknown one."""
+        enough = len(cls.model_fields) + 1
+        return dict(islice(given.items(), enough)) if isinstance(given, dict) and len(given) > enough else given
 
 
 class StreamOptions(_Body):
@@ -45,7 +56,7 @@ class Message(_Body):
     given."""
 
     role: Literal["system", "developer", "user", "assistant"]
-    content: StrictStr | Annotated[list[TextPart], Field(min_length=1)]
+    content: StrictStr | Annotated[list[TextPart], _NON_EMPTY]
     refusal: None = None
     annotations: None = None
     audio: None = None
@@ -72,7 +83,7 @@ class GenerationBody(_Body):
     frequency_penalty: Annotated[Number, Field(ge=-2, le=2)] | None = None
     presence_penalty: Annotated[Number, Field(ge=-2, le=2)] | None = None
     seed: Annotated[StrictInt, Field(ge=-(2**63), lt=2**64)] | None = None
-    stop: StopString | Annotated[list[StopString], Field(max_length=4)] | None = None
+    stop: StopString | Annotated[list[StopString], Field(max_length=4, fail_fast=True)] | None = None
     n: Literal[1] | None = None
     stream: StrictBool | None = None
     stream_options: StreamOptions | None = None
@@ -95,7 +106,7 @@ class GenerationBody(_Body):
 
 
 class ChatBody(GenerationBody):
-    messages: Annotated[list[Message], Field(min_length=1)]
+    messages: Annotated[list[Message], _NON_EMPTY]
     max_completion_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
 
     @model_validator(mode="after")
@@ -108,9 +119,9 @@ class ChatBody(GenerationBody):
 class CompletionBody(GenerationBody):
     prompt: (
         StrictStr
-        | Annotated[list[TokenId], Field(min_length=1)]
-        | Annotated[list[StrictStr], Field(min_length=1, max_length=_MAX_PROMPTS)]
-        | Annotated[list[Annotated[list[TokenId], Field(min_length=1)]], Field(min_length=1, max_length=_MAX_PROMPTS)]
+        | Annotated[list[TokenId], _NON_EMPTY]
+        | Annotated[list[StrictStr], _NON_EMPTY, Field(max_length=_MAX_PROMPTS)]
+        | Annotated[list[Annotated[list[TokenId], _NON_EMPTY]], _NON_EMPTY, Field(max_length=_MAX_PROMPTS)]
     )
 
     @property
@@ -125,7 +136,7 @@ class CompletionBody(GenerationBody):
 class TokenizeBody(_Body):
     model: Annotated[StrictStr, Field(min_length=1)]
     prompt: StrictStr | None = None
-    messages: Annotated[list[Message], Field(min_length=1)] | None = None
+    messages: Annotated[list[Message], _NON_EMPTY] | None = None
 
     @model_validator(mode="after")
     def _one_input(self) -> Self:
@@ -137,15 +148,12 @@ class TokenizeBody(_Body):
 def parse(shape: type[R], raw: bytes) -> R:
     """The request body. Raises ApiError (400) naming the field."""
     try:
-        content = json.loads(raw)
-    except (ValueError, RecursionError) as error:
+        # Unlike json.loads, this refuses deep nesting, lone surrogates and UTF-16, which json_limits cannot measure.
+        content = from_json(raw.removeprefix(codecs.BOM_UTF8), cache_strings=False)
+    except ValueError as error:
         raise bad_request(f"The body is not valid JSON: {error}.", code="invalid_json") from None
     if not isinstance(content, dict):
         raise bad_request("The body is not a JSON object.", code="invalid_json")
-    try:
-        json.dumps(content, ensure_ascii=False).encode()
-    except UnicodeEncodeError:
-        raise bad_request("The body holds half a surrogate pair, which is no text.", code="invalid_json") from None
     try:
         return shape.model_validate(content)
     except ValidationError as error:
@@ -183,5 +191,6 @@ def _path(location: tuple[int | str, ...], content: object, missing: bool) -> st
         if isinstance(step, int) and isinstance(at, list):
             path, at = f"{path}[{step}]", at[step] if step < len(at) else None
         elif isinstance(step, str) and isinstance(at, dict) and (step in at or absent):
-            path, at = f"{path}.{step}" if path else step, at.get(step)
+            name = abbreviate(step)
+            path, at = f"{path}.{name}" if path else name, at.get(step)
     return path

@@ -19,6 +19,7 @@ from libs.tunnel import Registry
 from services.ingress.api import Api
 from services.ingress.app import build_app
 from services.ingress.http_server import HttpServer
+from services.ingress.limits import MemoryBudget
 from services.ingress.memo import TurnMemo
 from services.ingress.metrics import RequestMetrics
 from services.ingress.model_directory import ModelDirectory
@@ -62,8 +63,8 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     upstream = Upstream(links, router_wait_s=settings.router_wait_s, router_losses=settings.router_losses)
     memo = TurnMemo(int(settings.memo_bytes), settings.memo_tenants)
     metrics = RequestMetrics(service.metrics.registry)
-    api = Api(settings, directory, upstream, memo, tenants, metrics)
-    server = HttpServer(build_app(api), settings.listen)
+    api = Api(settings, directory, upstream, memo, tenants, metrics, MemoryBudget(int(settings.request_memory_bytes)))
+    server = HttpServer(build_app(api), settings.listen, settings.max_requests)
     service.metrics.export("", metrics.counters)
     service.metrics.export("links", links.counters)
     service.metrics.export("upstream", upstream.counters)
@@ -125,6 +126,7 @@ async def _watch_readiness(api: Api, links: RouterLinks, service: Service) -> No
             told, api.why_not_ready = why, why or ""
             await service.set_ready(why)
         api.metrics.counters.memo_bytes = api.memo.bytes
+        api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
         try:
             async with asyncio.timeout(_LOOK_EVERY_S):
                 await links.wait_change()

@@ -61,7 +61,7 @@ class IngressSettings(ServiceSettings):
         description="The cluster's secret behind all tenants' salts, 64 hex digits; another one loses every cache"
     )
     keys_file: Path | None = Field(
-        None, description="TOML or JSON file of API key = tenant id; unset: everybody is the tenant `default`"
+        None, description="TOML or JSON file of sha256:KEY_DIGEST = tenant id; unset: one tenant, `default`"
     )
     request_deadline_s: float = Field(600.0, gt=0, le=86_400, description="Longest time a request may take, in seconds")
     default_max_tokens: int = Field(
@@ -69,6 +69,11 @@ class IngressSettings(ServiceSettings):
     )
     max_requests: int = Field(1_024, ge=1, description="Requests served at once; more are answered 429")
     max_body_bytes: ByteSize = Field(ByteSize(8 << 20), ge=1_024, description="Largest request body, in bytes")
+    request_memory_bytes: ByteSize = Field(
+        ByteSize(192 << 20),
+        ge=1 << 20,
+        description="Memory for the bodies and prompts of all requests in flight, in bytes; more are answered 429",
+    )
     client_stall_s: float = Field(
         30.0,
         gt=0,

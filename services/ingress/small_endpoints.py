@@ -5,11 +5,11 @@ from __future__ import annotations
 from services.ingress.api import Api, Exchange
 from services.ingress.chat import render
 from services.ingress.completions import prompt_ids
-from services.ingress.http_io import JsonAnswer, read_body, while_connected
+from services.ingress.http_io import JsonAnswer, while_connected
 from services.ingress.memo import Scope
 from services.ingress.model_directory import ServedModel
 from services.ingress.responses import Json
-from services.ingress.schemas import TokenizeBody, parse
+from services.ingress.schemas import TokenizeBody
 
 
 async def list_models(api: Api, exchange: Exchange) -> JsonAnswer:
@@ -28,16 +28,16 @@ async def get_model(api: Api, exchange: Exchange) -> JsonAnswer:
 async def tokenize(api: Api, exchange: Exchange) -> JsonAnswer:
     """The very ids a request with this prompt or these messages would send, remembered turns included."""
     tenant = exchange.tenant(api.tenants)
-    body = parse(TokenizeBody, await read_body(exchange.request, int(api.settings.max_body_bytes)))
+    body = await exchange.body(TokenizeBody, int(api.settings.max_body_bytes))
     model = await api.directory.find(body.model)
 
     async def work() -> JsonAnswer:
         spliced = 0
         if body.messages is not None:
-            prompt = await render(api, model, Scope(tenant.id, model.name), body.messages)
+            prompt = await render(api, model, Scope(tenant.id, model.name), body.messages, exchange.memory)
             ids, spliced = prompt.ids, prompt.spliced
         else:
-            ids = await prompt_ids(model, body.prompt or "")
+            ids = await prompt_ids(model, body.prompt or "", exchange.memory)
         told: Json = {
             "model": model.name,
             "tokens": ids,

@@ -1,6 +1,7 @@
 """Who is asking: API keys, tenants and their salts.
 
-A keys file maps API keys to tenant ids, as TOML or JSON, either at its top or in a table `keys`. Without a file
+A keys file maps API keys to tenant ids, as TOML or JSON, either at its top or in a table `keys`. A key is written
+as `sha256:` and its hex digest; a key in clear is accepted with a warning. Without a file
 everybody is the one tenant `default`. A tenant's salt, the root of its chunk chains, is derived from its id under the
 cluster's secret (libs.continuation.tenancy); it is never logged and never leaves towards a client.
 """
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,7 +18,12 @@ from pathlib import Path
 
 from libs.continuation.tenancy import DEFAULT_TENANT, salt
 from libs.service.errors import StartError
+from libs.service.logs import get_logger
 from services.ingress.errors import ApiError
+
+_DIGEST_PREFIX = "sha256:"
+
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -31,11 +38,13 @@ class Tenants:
     """Finds the tenant of an Authorization header."""
 
     def __init__(self, secret: bytes, keys: Mapping[str, str] | None) -> None:
-        """`keys`: API key → tenant id; None = no keys. Raises IdentityError for a secret that is not 32 bytes."""
+        """`keys`: as from `read_keys`; None = no keys. Raises IdentityError for a secret that is not 32 bytes."""
         self._default = Tenant(DEFAULT_TENANT, salt(DEFAULT_TENANT, secret))
         # Looked up by digest, so that the time of a look-up says nothing about how much of a guess is right.
         self._by_key = (
-            None if keys is None else {_digest(key): Tenant(name, salt(name, secret)) for key, name in keys.items()}
+            None
+            if keys is None
+            else {_entry_digest(key): Tenant(name, salt(name, secret)) for key, name in keys.items()}
         )
 
     def of(self, authorization: str | None) -> Tenant:
@@ -43,7 +52,7 @@ class Tenants:
         if self._by_key is None:
             return self._default
         scheme, _, key = (authorization or "").partition(" ")
-        tenant = self._by_key.get(_digest(key.strip())) if scheme.lower() == "bearer" else None
+        tenant = self._by_key.get(_digest(key.strip())) if scheme.lower() == "bearer" and key.strip() else None
         if tenant is None:
             given = "is not known" if authorization else "is missing"
             raise ApiError(401, f"The API key {given}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
@@ -52,7 +61,7 @@ class Tenants:
 
 def read_keys(path: Path) -> dict[str, str]:
     """Raises StartError; the message never holds a key."""
-    remedy = "give a TOML or JSON file of API key = tenant id"
+    remedy = 'give a TOML or JSON file of "sha256:DIGEST" = "tenant"; `printf %s "$KEY" | sha256sum` prints DIGEST'
     try:
         text = path.read_text(encoding="utf-8")
         content = json.loads(text) if path.suffix == ".json" else tomllib.loads(text)
@@ -64,7 +73,25 @@ def read_keys(path: Path) -> dict[str, str]:
         raise StartError(f"keys file {path} holds no keys", remedy=remedy)
     if not all(key and isinstance(name, str) and name for key, name in keys.items()):
         raise StartError(f"keys file {path} has an entry that is not a key with a tenant id", remedy=remedy)
+    owners: dict[bytes, str] = {}
+    for key, name in keys.items():
+        if _is_digest(key) and not re.fullmatch("[0-9a-fA-F]{64}", key[len(_DIGEST_PREFIX) :]):
+            raise StartError(f"keys file {path}: a digest of tenant {name!r} is not 64 hex digits", remedy=remedy)
+        if (owner := owners.setdefault(_entry_digest(key), name)) != name:
+            raise StartError(
+                f"keys file {path}: tenants {owner!r} and {name!r} share a key", remedy="give each tenant its own key"
+            )
+    if in_clear := sum(not _is_digest(key) for key in keys):
+        log.warning("the keys file holds API keys in clear", path=str(path), count=in_clear, remedy=remedy)
     return keys
+
+
+def _is_digest(entry: str) -> bool:
+    return entry.lower().startswith(_DIGEST_PREFIX)
+
+
+def _entry_digest(entry: str) -> bytes:
+    return bytes.fromhex(entry[len(_DIGEST_PREFIX) :]) if _is_digest(entry) else _digest(entry)
 
 
 def _digest(key: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,27 @@ def test_bad_keys_files_are_told_without_the_keys(tmp_path: Path, name: str, tex
 def test_a_missing_keys_file(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="cannot be read"):
         read_keys(tmp_path / "nowhere.toml")
+
+
+DIGEST = hashlib.sha256(b"sk-1").hexdigest()
+
+
+def test_a_digest_admits_its_key_and_is_no_key_itself(tmp_path: Path) -> None:
+    unset = hashlib.sha256(b"").hexdigest()  # the documented command, run without $KEY
+    (tmp_path / "keys.toml").write_text(f'"sha256:{DIGEST}" = "alice"\n"sha256:{unset}" = "bob"')
+    tenants = Tenants(SECRET, read_keys(tmp_path / "keys.toml"))
+    assert tenants.of("Bearer sk-1").id == "alice"
+    for key in (DIGEST, f"sha256:{DIGEST}", ""):
+        with pytest.raises(ApiError):
+            tenants.of(f"Bearer {key}")
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [('"sha256:sk-1" = "a"', "64 hex digits"), (f'"sha256:{DIGEST}" = "a"\n"sk-1" = "b"', "share a key")],
+)
+def test_bad_digests_stop_the_start(tmp_path: Path, text: str, reason: str) -> None:
+    (tmp_path / "keys.toml").write_text(text)
+    with pytest.raises(StartError, match=reason) as error:
+        read_keys(tmp_path / "keys.toml")
+    assert "sk-1" not in str(error.value)
