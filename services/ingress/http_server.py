@@ -18,6 +18,7 @@ from services.ingress.http_protocol import BoundedProtocol
 
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
+_RECEIVE_BUFFER_BYTES = 64 << 10
 _SPARE_CONNECTIONS = 2_048  # beyond max_requests: keep-alive connections, probes, requests being refused
 _KEEP_ALIVE_S = 75
 _UP_WITHIN_S = 10.0
@@ -56,6 +57,8 @@ class HttpServer:
             ) from None
         # Inherited by connections: what the kernel holds for a client that reads slowly, instead of megabytes each.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        # Bounds what one event loop iteration reads from each connection, before any handler can refuse it.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
         protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS)

@@ -7,6 +7,8 @@ hundred times its input, is bounded by running large parsing, rendering and toke
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import platform
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -18,10 +20,20 @@ T = TypeVar("T")
 
 BYTES_PER_TOKEN = 64  # a Python int, its list slot and the protobuf copies
 _SMALL_REQUEST_BYTES = 1 << 20
+_M_MMAP_THRESHOLD = -3  # malloc.h
 
 # Not the default executor: that has many threads, and DNS look-ups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _EXECUTOR = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
+
+
+def pin_mmap_threshold() -> None:
+    """Make glibc return large buffers to the system when they are freed (see mallopt(3)).
+
+    By default it adapts to large buffers and keeps them in each thread's heap, so the peaks of separate bursts add up.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 128 << 10)
 
 
 async def offload(step: Callable[[], T], *, inline: bool = False) -> T:

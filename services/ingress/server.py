@@ -19,7 +19,7 @@ from libs.tunnel import Registry
 from services.ingress.api import Api
 from services.ingress.app import build_app
 from services.ingress.http_server import HttpServer
-from services.ingress.limits import MemoryBudget
+from services.ingress.limits import MemoryBudget, pin_mmap_threshold
 from services.ingress.memo import TurnMemo
 from services.ingress.metrics import RequestMetrics
 from services.ingress.model_directory import ModelDirectory
@@ -48,6 +48,7 @@ class Ingress:
 
 async def build(settings: IngressSettings, service: Service) -> None:
     """For libs.service.lifecycle.main. Raises StartError."""
+    pin_mmap_threshold()
     await assemble(settings, service)
 
 

@@ -31,7 +31,7 @@ from services.ingress.template import ChatTemplate, InvalidTemplateError
 _TURN_ENDS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>")
 _INLINE_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
-_MAX_PIECE_BYTES = 512 << 10
+_MAX_PIECE_BYTES = 256 << 10
 _OVERLAP_CHARACTERS = 256
 # A space after anything visible, or ASCII or CJK punctuation after a letter or digit.
 _WORD_END = re.compile(r'(?<=\S) |(?<=[^\W_])[\t\r\n,.;:"<+\u3001\u3002\uff0c]')

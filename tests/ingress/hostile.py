@@ -55,7 +55,7 @@ ATTACKS = {
     "spaces": Attack(TOKENIZE, '"prompt":"@"', " ", TOO_LONG),
     "escapes": Attack(TEXT, '"prompt":"@"', '\\"', TOO_LONG),
     "emoji": Attack(TOKENIZE, USER + '"@"}]', "😀", TOO_LONG),
-    "longest words": Attack(TEXT, '"prompt":"@"', "1" * 524_000 + " ", TOO_LONG),
+    "longest words": Attack(TEXT, '"prompt":"@"', "1" * 262_000 + " ", TOO_LONG),
 }
 
 
