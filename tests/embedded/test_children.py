@@ -62,7 +62,7 @@ async def test_killed_child_is_restarted_with_growing_pauses(tmp_path: Path) -> 
     assert not any(pid is not None and alive(pid) for pid in pids)
     pauses = [line.rpartition(" in ")[2] for line in lines if "starting it again" in line]
     assert pauses == ["0.01 s", "0.02 s", "0.04 s"]
-    assert "was killed by SIGKILL; starting it again in 0.01 s" in lines
+    assert "supervisor: was killed by SIGKILL; starting it again in 0.01 s" in lines
 
 
 async def test_a_child_that_cannot_start_says_why_and_is_not_retried(tmp_path: Path) -> None:
