@@ -58,4 +58,5 @@ if __name__ == "__main__":
     try:
         install(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4]))
     except Exception as error:
-        sys.exit(" ".join(str(error).split()))
+        # py-rattler reports a chain of causes, of which the last is the most specific.
+        sys.exit(" ".join(str(error).rpartition("Caused by:")[2].split()))
