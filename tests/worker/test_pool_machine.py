@@ -211,6 +211,15 @@ class PoolMachine(RuleBasedStateMachine):
         self.now += 1
         self.ranges += self.pool.release(key(job.number), self.now)
 
+    @precondition(lambda self: self.jobs)
+    @rule(pick=PICK)
+    def fork(self, pick: int) -> None:
+        """Continue a finished job twice: the first extends its route, so the second must copy the partial page."""
+        job = choose(self.jobs, pick)
+        self.finish(pick)
+        for token in (3, 4):
+            self.submit(job.root, (*job.tokens[: job.end], token), 1, ())
+
     @precondition(lambda self: self.ranges)
     @rule(pick=PICK)
     def lease(self, pick: int) -> None:
@@ -314,6 +323,8 @@ def walk(machine: PoolMachine, seed: int, steps: int) -> None:
                 machine.overtake(pick, rng.randint(200, 800), bool(pick & 1), rng.choice([1, SIZES.step]))
             case "step" if machine.jobs:
                 machine.step(pick, rng.choice([1, 17, SIZES.step]), rng.choice([1, 4, 16]))
+            case "finish" if machine.jobs and not deep and pick & 1:
+                machine.fork(pick)
             case "finish" if machine.jobs:
                 machine.finish(pick)
             case "lease" if machine.ranges:
