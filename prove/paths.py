@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from libs.continuation.chain import CHUNK_TOKENS
 from libs.controller.catalog_facts import Node, Replica, ReplicaState
 from libs.controller.protocol import Sampling, Tier, TokenLogprobs
 from prove.judging import Generation
@@ -157,7 +156,8 @@ async def resident(bench: Bench, history: History, more: Sequence[int], new: int
 
 
 async def partial(bench: Bench, history: History, draw: random.Random, more: Sequence[int], new: int) -> Played:
-    """Another text from within the last turn's last chunk on: it begins at a resident chunk boundary."""
+    """Another text from within the last turn's last chunk on: it begins at a resident page boundary."""
+    page = bench.engine.pool.sizes.page
     boundary = len(history.processed) // CHUNK * CHUNK
     # A continuation may also begin at a turn's end, rounded down to a tail's length: less than that is kept.
     end = len(history.processed) // 16 * 16
@@ -166,7 +166,7 @@ async def partial(bench: Bench, history: History, draw: random.Random, more: Seq
     other = [token for token in more if token != history.tokens[keep]] or list(more)
     found = _played("partial", await bench.run(Ask([*history.tokens[:keep], *other], new, history.salt)))
     found.require("a full chunk shared", boundary > 0)
-    found.expect("cached tokens", found.exchange.usage.cached_tokens, boundary)
+    found.expect("cached tokens", found.exchange.usage.cached_tokens, keep // page * page)
     found.expect("restored tokens", found.exchange.usage.restored_tokens, 0)
     return found
 
@@ -174,14 +174,14 @@ async def partial(bench: Bench, history: History, draw: random.Random, more: Seq
 async def forked(bench: Bench, history: History, mores: Sequence[Sequence[int]], new: int) -> list[Played]:
     """Several next turns at once: one goes on in place, the others branch from it, inside a page if it ends there.
 
-    The pending token is common to them as well: where it ends a chunk, the first may have computed it already.
+    The pending token is common to them as well: where it ends a page, the first may have computed it already.
     """
     exchanges = [bench.offer(Ask([*history.tokens, *more], new, history.salt)) for more in mores]
     routes = {id(bench.engine.pool.job_pages(one.assignment).tables[_full(bench)]) for one in exchanges}
     found = [_played("forked", await exchange.completed()) for exchange in exchanges]
     for number, played in enumerate(found):
         cached = played.exchange.usage.cached_tokens
-        also = [len(history.tokens)] if number and len(history.tokens) % CHUNK_TOKENS == 0 else []
+        also = [len(history.tokens)] if number and len(history.tokens) % bench.engine.pool.sizes.page == 0 else []
         played.require(f"cached tokens {cached}: the history's", cached in [len(history.processed), *also])
         played.expect("page tables", len(routes), len(mores))
     return found
