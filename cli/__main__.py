@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from importlib import metadata
 from pathlib import Path
@@ -155,8 +156,20 @@ def demo(
     raise typer.Exit(command.run(model=model, device=device, echo=echo, threads=threads, report=report))
 
 
+def _bypass_proxy_for_loopback() -> None:
+    """Keep the local cluster's traffic away from the user's HTTP proxy, which gRPC and HTTP clients would use."""
+    exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    if exempt == "*":
+        # HTTP clients accept the wildcard only on its own, and gRPC not at all.
+        os.environ.setdefault("no_grpc_proxy", "127.0.0.1")
+    else:
+        exempt = f"{exempt},127.0.0.1" if exempt else "127.0.0.1"
+        os.environ.update(no_proxy=exempt, NO_PROXY=exempt)
+
+
 def main() -> None:
     """Entry point."""
+    _bypass_proxy_for_loopback()
     app()
 
 

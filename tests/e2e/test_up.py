@@ -107,6 +107,9 @@ async def test_up_from_its_ready_line_to_ctrl_c(tmp_path: Path) -> None:
 async def test_start_is_quiet_and_commands_find_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # With the default state folder, commands choose this cluster even if the developer runs another one.
     monkeypatch.chdir(tmp_path)
+    # A user's proxy cannot reach this machine's loopback ports. This one refuses every connection.
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
+    monkeypatch.setenv("no_proxy", "example.com")
     segue = [sys.executable, "-m", "cli"]
     async with up(tmp_path / ".segue", "--port", "0") as cluster:
         shown = "".join(cluster.said)
