@@ -350,7 +350,7 @@ async def running(
             cluster = Cluster(spec, supervisor, progress or (lambda _doing, _fraction: None))
             try:
                 await cluster.start()
-            except* Exception as group:
+            except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
                 raise _first(group) from None
             yield cluster
 

@@ -180,7 +180,7 @@ class Worker:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.heartbeats.run(), name="heartbeats")
                 tasks.create_task(self.registration.run(), name="registration")
-        except* Exception as group:
+        except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
             self.interpreter.drain()
             self.interpreter.expire_drain()
             raise group.exceptions[0] from None

@@ -48,7 +48,7 @@ class Faulty:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(fail())
                     tasks.create_task(fail())
-            except* UnknownModelError as group:
+            except ExceptionGroup as group:
                 task = asyncio.current_task()
                 if task is not None and not task.cancelling():
                     task.cancel()
