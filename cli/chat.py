@@ -60,11 +60,16 @@ class Conversation:
 
 
 def status_line(served: Mapping[str, Any]) -> str:
-    """Summarize a response's `segue` object. An answer that was resumed lists every worker that took part."""
-    workers = " → ".join(served.get("workers") or ["unknown worker"])
+    """Summarize a response's `segue` object. A resumed answer also shows what each later attempt reused."""
+    first, *resumed = served.get("attempt_details") or [served]
+    parts = [f"{_reuse(first)} · TTFT {served['ttft_ms']:.0f} ms", *map(_reuse, resumed)]
+    return f"[{' → '.join(parts)}]"
+
+
+def _reuse(attempt: Mapping[str, Any]) -> str:
     return (
-        f"[{workers} · tier {served.get('tier', 'unknown')} · {served['cached_tokens']} cached, "
-        f"{served['computed_tokens']} computed · TTFT {served['ttft_ms']:.0f} ms]"
+        f"{attempt.get('worker', 'unknown worker')} · tier {attempt.get('tier', 'unknown')} · "
+        f"{attempt['cached_tokens']} cached, {attempt['computed_tokens']} computed"
     )
 
 
