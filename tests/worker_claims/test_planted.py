@@ -71,7 +71,7 @@ async def test_a_path_that_was_not_taken_is_noticed(folder: Path, bench: Bench) 
     assert any("resident tokens" in why for why in played.missed)
     nowhere = History(prose.prompt(400), fresh_salt())
     assert (await paths.partial(bench, nowhere, draw, prose.continuation(8), 2)).missed
-    nowhere = History(prose.prompt(400), fresh_salt())
+    nowhere = History(prose.prompt(405), fresh_salt())  # ends mid-page: one fork cannot supply it to the other
     assert all(one.missed for one in await paths.forked(bench, nowhere, [prose.continuation(8)] * 2, 2))
 
 
