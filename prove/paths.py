@@ -251,6 +251,7 @@ async def from_peer(bench: Bench, history: History, peer: PeerServer, more: Sequ
 
 async def flood(bench: Bench, prose: Prose) -> None:
     """Another request reserves every page there is, and is cancelled at once: what was at rest has lost its own."""
+    await bench.rest(_FOUND_WITHIN_S)  # otherwise the eviction would drop pending checkpoints
     budget = bench.engine.model.max_context - _FLOOD
     exchange = await bench.accepted(Ask(prose.prompt(_FLOOD), budget, fresh_salt()))
     exchange.cancel()
