@@ -1,21 +1,19 @@
-# Segue: `make help` lists what there is. Python >= 3.11 and make are all it needs; nothing here needs root.
+# `make help` lists the targets. They need Python 3.11 or newer and make, but not root.
 PYTHON ?= python3
-NAME ?= 2
+ARGS ?=
 VENV := .venv
 BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
-LIBS := tunnel pool controller continuation chunks service
-COMMANDS := cache decisions top
-ARGS ?=
-# What runs with the worker's extra alone; tests/worker_storage publishes to a real catalog and needs that one's too.
-TESTS_worker := tests/worker tests/worker_runtime
+PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
+BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.py))))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test $(addprefix test-,$(SERVICES) $(LIBS) $(COMMANDS) e2e) prove compiled peers k8s-check lint format protos lock clean
+.PHONY: help setup up demo test test-slow test-full $(addprefix test-,$(SERVICES)) bench k8s-check lint format protos docs lock clean
 
-help:  ## this list
+help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
-	@echo "  test-NAME    one unit's tests alone, in its own .venv-NAME ($(SERVICES)), or in .venv ($(LIBS) $(COMMANDS) e2e)"
+	@echo "  test-NAME    Test one service with only its own dependencies ($(SERVICES)),"
+	@echo "               or one folder of tests, such as test-pool, test-cache or test-e2e."
 
 # pip prints nothing for minutes otherwise; torch is the large one (docs/deploy.md: how to take the CPU build).
 $(VENV)/.runtime: pyproject.toml requirements.lock
@@ -30,73 +28,72 @@ $(VENV)/.installed: $(VENV)/.runtime
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[dev]'
 	@touch $@
 
-setup: $(VENV)/.installed  ## everything into .venv, including the linters and test tools
+setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
 
-up: $(VENV)/.runtime  ## two workers serving a real model behind the OpenAI API (ARGS="--workers 3 --port 8080")
+up: $(VENV)/.runtime  ## Run a local cluster with a real model (ARGS="--workers 3 --port 8080").
 	@$(BIN)/segue up $(ARGS)
 
-demo: $(VENV)/.runtime  ## a conversation survives a killed worker; table, picture, reports/demo.json
+demo: $(VENV)/.runtime  ## Show a conversation surviving killed workers.
 	@$(BIN)/segue demo $(ARGS)
 
-# Two processes (tests/fixtures/lanes.py says which test runs in which); ARGS="-n 0" for one. Tests start hundreds
-# more, and each would compile the sources anew where PYTHONDONTWRITEBYTECODE is set.
-test: setup  ## every test, on real etcd and MinIO processes and the tiny model
-	@$(BIN)/python -m compileall -q cli libs prove services tests
-	@$(BIN)/python -m pytest -n 2 $(ARGS) tests
+# The tests start hundreds of Python processes. Without cached bytecode, each would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
+
+test: setup  ## Run the unit tests and the end-to-end core on real etcd and MinIO.
+	@$(PYTEST) -m "not slow" $(ARGS)
+
+test-slow: setup  ## Run only the slow fault suites.
+	@$(PYTEST) -m slow $(ARGS)
+
+test-full: setup  ## Run all tests (ARGS=--soak for their full sizes).
+	@$(PYTEST) $(ARGS)
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(PYTHON) -m venv $@
-	@$@/bin/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[$*,test]'
+	@$@/bin/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
 	@touch $@
 
+# The worker's KV transfer tests publish to a real catalog.
+.venv-worker: MORE_EXTRAS := ,catalog
+
 $(addprefix test-,$(SERVICES)): test-%: .venv-%
-	@.venv-$*/bin/python -m pytest $(ARGS) $(or $(TESTS_$*),tests/$*)
+	@.venv-$*/bin/python -m pytest $(ARGS) tests/services/$*
 
-$(addprefix test-,$(LIBS) $(COMMANDS) e2e): test-%: setup
-	@$(BIN)/python -m pytest $(ARGS) tests/$*
+test-%: setup
+	@$(BIN)/python -m pytest $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
 
-prove: setup  ## a claim or a group of claims at full size (NAME=2-demo, NAME=2)
-	@$(BIN)/python -m prove $(NAME) $(ARGS)
+bench: setup  ## Run one benchmark (NAME=...); without NAME, list them.
+	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")
 
-compiled: setup  ## what a replay of a large cell runs on (5-scale), as machine code in build/compiled; needs a C compiler
-	@$(BIN)/python -m prove.compiled
+k8s-check: setup  ## Render and validate the Kubernetes manifests.
+	@$(BIN)/python -m k8s.check
 
-# Another project's bench, for the claim that stands beside it; it takes torch from .venv. Never a dependency.
-PEERS := ai-dynamo-runtime==1.6.1 lmcache==0.5.6 aiofile==3.12.3 aiofiles==25.1.0 aiohappyeyeballs==2.7.1 aiohttp==3.14.5 aiosignal==1.4.0 \
-	awscrt==0.38.1 cachetools==8.0.2 caio==0.12.10 cryptography==50.0.2 frozenlist==1.8.0 llvmlite msgspec multidict numba \
-	propcache psutil py-cpuinfo pyzmq yarl
-peers: setup  ## programs that claims are measured beside (4-tiers-speed, 5-scale), in .venv-peers
-	@$(PYTHON) -m venv .venv-peers
-	@.venv-peers/bin/python -m pip install --quiet --disable-pip-version-check --no-deps $(PEERS)
-	@$(CURDIR)/$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
-		> "$$(.venv-peers/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/segue.pth"
-	@cd .venv-peers && apt-get download -qq libnss-wrapper && dpkg -x libnss-wrapper_*.deb nss \
-		|| echo "no libnss-wrapper: lmcache's S3 adapter is played only where BUCKET.localhost resolves"
-
-k8s-check: setup  ## render and validate the Kubernetes manifests
-	@$(BIN)/python tools/k8s_check.py
-
-lint: setup  ## ruff, mypy, import-linter, buf, generated code current
+lint: setup  ## Check style, types, imports and protos.
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-cache
 	@$(BIN)/buf lint
 	@$(BIN)/buf format --diff --exit-code
-	@$(BIN)/python tools/breaking.py
-	@$(BIN)/python tools/protos.py --check
+	@tag=$$(git tag --list 'v*' --sort=-v:refname | head -n 1); \
+		if [ -n "$$tag" ]; then $(BIN)/buf breaking --against ".git#tag=$$tag"; else echo "buf breaking: no release to compare with"; fi
+	@$(BIN)/python protos/generate.py --check
 
-format: setup  ## apply ruff's and buf's formatting
+format: setup  ## Format the Python code and the protos.
 	@$(BIN)/ruff check --fix --quiet .
 	@$(BIN)/ruff format .
 	@$(BIN)/buf format --write
 
-protos: setup  ## regenerate libs/contracts
-	@$(BIN)/python tools/protos.py
+protos: setup  ## Regenerate libs/contracts from the protos.
+	@$(BIN)/python protos/generate.py
 
-lock: setup  ## rewrite requirements.lock from what pyproject.toml resolves to now
-	@$(PYTHON) tools/lock.py
+# Local version tags such as +cpu are removed, because they would tie the lock to one platform's wheel.
+lock:  ## Resolve the dependencies afresh and rewrite requirements.lock.
+	@$(PYTHON) -m venv --clear .venv-lock
+	@.venv-lock/bin/pip install --quiet --editable '.[dev]'
+	@.venv-lock/bin/pip freeze --exclude-editable | sed -E 's/\+[a-z0-9.]+$$//' > requirements.lock
+	@rm -rf .venv-lock
 
-clean:  ## everything that was built or cached here
+clean:  ## Delete the environments, caches, reports and the local cluster's state.
 	@rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol, cast
 
 from prove.report import Claim, Outcome, Size, write
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 HERE = Path(__file__).resolve().parent
 

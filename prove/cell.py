@@ -25,7 +25,7 @@ from libs.simulation.traces.replay import Setting, figures, loaded
 from libs.simulation.traces.replay import run as replay
 from libs.simulation.traces.synthetic import Copies
 from prove import large_pages
-from prove.processes import resident_bytes
+from tests.support.processes import resident_bytes
 
 WITHIN_S = 1_200.0
 _SEED = 54

@@ -17,7 +17,7 @@ import httpx
 from libs.contracts.segue.v1 import pool_pb2, router_pb2, router_pb2_grpc
 from prove.cut_streams import WAYS, Cut, Rounds
 from prove.router_pool import CALL_S, router_of, shown, until
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 _WITHIN_S = 120.0
 _FURTHER = 4

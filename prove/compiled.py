@@ -23,9 +23,9 @@ from contextlib import contextmanager
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-from prove.processes import TooLongError, finished
 from prove.report import ROOT
 from prove.written_out import written_out
+from tests.support.processes import TooLongError, finished
 
 KEPT = ROOT / "build" / "compiled"
 _WITHIN_S = 900.0

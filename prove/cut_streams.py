@@ -18,11 +18,11 @@ from cli.demo.facts import describe
 from cli.embedded.children import Child
 from cli.embedded.cluster import Cluster, WorkerHandle
 from libs.contracts.segue.v1 import catalog_pb2, router_pb2, router_pb2_grpc
-from prove.judging import Generation
-from prove.prose import Prose
 from prove.recorded import Attempts, attempts
-from prove.stage import Stage
-from prove.streams import Piece, Seen, stream
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Generation
+from tests.support.streams import Piece, Seen, stream
 
 _Holder = Callable[[str], Awaitable[Child | None]]
 

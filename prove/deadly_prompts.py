@@ -12,9 +12,9 @@ import httpx
 from prove.checks import Checks
 from prove.cut_streams import LOST
 from prove.recorded import attempts
-from prove.routed import NotCompletedError, Tenant, generate
-from prove.stage import Stage, staged
-from prove.streams import stream
+from tests.support.cluster import Stage, staged
+from tests.support.router_client import NotCompletedError, Tenant, generate
+from tests.support.streams import stream
 
 SEQUENCE = (401, 17, 402, 18, 403)
 _WITHIN_S = 60.0

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 
 from libs.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from libs.tunnel.grpc_carrier import Context, serve_tunnel
-from tests.fixtures.attach_server import attach_server
+from tests.support.attach_server import attach_server
 
 TOKEN = struct.Struct(">I")
 DELTA = struct.Struct(">IQ")

@@ -11,12 +11,12 @@ from typing import TypeVar
 
 from prove import paths
 from prove.checks import Checks
-from prove.judging import Court, Judge, Tally
 from prove.paths import History, Played
-from prove.prose import Prose
 from prove.report import Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Bench, backed, fresh_salt
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Court, Judge, Tally
 
 S = TypeVar("S")
 T = TypeVar("T")

@@ -30,8 +30,8 @@ from libs.tunnel.frames import encode
 from libs.tunnel.grpc_carrier import dial
 from prove.frame_server import CONFIG, PAYLOAD_BYTES, STAMP, STREAM
 from prove.pooled import until
-from prove.processes import started
-from tests.fixtures.attach_server import SERVICE
+from tests.support.attach_server import SERVICE
+from tests.support.processes import started
 
 ROUTES, MANY, LANES = 1_000, 8, 8
 PACE_US = 2_000

@@ -22,7 +22,7 @@ import uvloop
 
 from libs.tunnel import Carrier, Handlers, Registry, Route, Side, Tunnel, TunnelConfig
 from libs.tunnel.grpc_carrier import Context, serve_tunnel
-from tests.fixtures.attach_server import attach_server
+from tests.support.attach_server import attach_server
 
 STREAM = "segue.Bench"
 STAMP = struct.Struct("<Q")

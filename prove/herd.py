@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import httpx
 
-from prove.stage import Stage
-from prove.streams import Seen, stream
+from tests.support.cluster import Stage
+from tests.support.streams import Seen, stream
 
 _NEW = 2
 _REST_S, _LOOK_S = 60.0, 0.2

@@ -20,9 +20,9 @@ from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from libs.tunnel.counters import Counters
 from prove.checks import Checks
-from tests.router import rig as router_rig
-from tests.router.fake_worker import Job, ScriptedWorker
-from tests.worker import rig as worker_rig
+from tests.services.router import rig as router_rig
+from tests.services.router.fake_worker import Job, ScriptedWorker
+from tests.services.worker import rig as worker_rig
 
 VICTIM = "victim"
 ROUTED_TOKENS, WORKED_TOKENS = 50, 2_000

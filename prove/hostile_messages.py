@@ -34,7 +34,7 @@ from libs.controller.wire import AttachCodec, TunnelCodec
 from libs.controller.wire_fields import to_proto
 from prove.hostile_ends import ROUTED_TOKENS, VICTIM, RouterEnd, WorkerEnd
 from prove.hostile_ends import ROUTER_EPOCH as EPOCH
-from tests.worker.rig import EPOCH as WORKER_EPOCH
+from tests.services.worker.rig import EPOCH as WORKER_EPOCH
 
 _ENCODE = TunnelCodec().encode
 _ATTACH = AttachCodec().encode

@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 import httpx
 
 from prove.processors import Processors
-from prove.prose import Prose
-from prove.stage import Stage
-from prove.streams import stream
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.streams import stream
 
 _COLD, _FORKS = 0.25, 0.3
 """Shares of requests that begin a conversation, and, of the others, that fork one."""

@@ -19,9 +19,9 @@ from pathlib import Path
 from cli.demo.facts import describe
 from cli.embedded.ports import free_ports
 from prove.checks import Checks
-from prove.processes import Finished, finished
 from prove.report import ROOT, Claim, Outcome, Size
-from prove.stage import Stage, on
+from tests.support.cluster import Stage, on
+from tests.support.processes import Finished, finished
 
 CLAIM = Claim("2-bad-input", "bad input and missing parts: each a clear error in time, nothing lost or hung")
 _HTTP_WITHIN_S = 5.0

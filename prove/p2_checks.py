@@ -12,9 +12,9 @@ import tempfile
 from pathlib import Path
 
 from prove.checks import Checks
-from prove.processes import Finished, finished
 from prove.report import ROOT, Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import Finished, finished
 
 CLAIM = Claim(
     "2-checks",
@@ -29,7 +29,7 @@ _CONTRACT = "controller and continuation do no I/O"
 async def run(size: Size, stage: Stage | None) -> Outcome:
     """See the module. The slice leaves out `make lint`, which CI runs beside the tests."""
     checks = Checks()
-    manifests = await _tool(sys.executable, "tools/k8s_check.py")
+    manifests = await _tool(sys.executable, "k8s/check.py")
     checks.check("k8s-check", manifests.last_line, "exit code 0", manifests.code == 0)
     if size is Size.FULL:
         lint = await finished(["make", "lint"], _WITHIN_S, cwd=ROOT)

@@ -7,9 +7,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from prove.processes import finished
 from prove.report import REPORTS, Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim("2-demo", "segue demo passes: every turn exact, restored turns compute only what is new; --echo in 15 s")
 ECHO_WITHIN_S = 15.0

@@ -10,7 +10,7 @@ from openai import AsyncOpenAI
 
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage, on
+from tests.support.cluster import Stage, on
 
 CLAIM = Claim(
     "2-openai-client",

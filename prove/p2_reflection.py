@@ -17,9 +17,9 @@ from cli.embedded.binaries import GRPCURL, ensure
 from libs.continuation.chain import plan, root
 from prove.checks import Checks
 from prove.debug_commands import CALLS, DOCUMENT, Call, commands, parts
-from prove.processes import finished
 from prove.report import ROOT, Claim, Outcome, Size
-from prove.stage import Stage, on
+from tests.support.cluster import Stage, on
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "2-reflection",

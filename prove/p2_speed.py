@@ -16,10 +16,10 @@ from pathlib import Path
 
 from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import ROOT, Claim, Outcome, Size
 from prove.speed_rounds import Plan, Rounds
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "2-speed", "decode at 1 and 8 lanes and prefill of 1,000 tokens reach 0.8 of the bare transformers forward", seed=5

@@ -13,8 +13,8 @@ from contextlib import suppress
 from cli.demo.scenario import demo_text
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage, on
-from tests.fixtures.otlp import ReceivedSpan, waterfall
+from tests.support.cluster import Stage, on
+from tests.support.otlp import ReceivedSpan, waterfall
 
 CLAIM = Claim("2-trace", "one trace across ingress, router and worker has a span per phase, each below what caused it")
 

@@ -21,9 +21,9 @@ from pathlib import Path
 
 from cli.up import curl_example
 from prove.checks import Checks
-from prove.processes import alive, descendants, finished, started
 from prove.report import ROOT, Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import alive, descendants, finished, started
 
 CLAIM = Claim(
     "2-two-commands", "from an empty clone and an empty cache, make up answers a curl chat and make test is green"

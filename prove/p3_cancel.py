@@ -19,11 +19,11 @@ from libs.controller.worker_table import Phase
 from prove import paths
 from prove.checks import Checks
 from prove.paths import History
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Ask, Bench, Exchange, backed, fresh_salt
 from services.worker.handlers import NodeFill
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
 
 CLAIM = Claim(
     "3-cancel",

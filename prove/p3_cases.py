@@ -10,12 +10,12 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from prove.checks import Checks
-from prove.judging import Judge
-from prove.prose import Prose
 from prove.report import REPORTS, Claim, Outcome, Size, common
-from prove.stage import Stage
 from prove.worker_bench import Bench, backed
 from prove.worker_cases import Case, Player
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Judge
 
 CLAIM = Claim(
     "3-cases",

@@ -17,11 +17,11 @@ from pydantic import JsonValue
 from prove.checkpoint_modes import Mode, SwitchedCheckpointer
 from prove.checks import Checks
 from prove.p3_offer_reply import quantile
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Ask, Bench, backed, fresh_salt
 from services.worker.checkpoint.checkpointer import ChunkCheckpointer
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
 
 CLAIM = Claim(
     "3-checkpoint-decode",

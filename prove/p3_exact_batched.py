@@ -5,7 +5,7 @@ from __future__ import annotations
 from prove import paths
 from prove.exactness import LANES, scene
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "3-exact-batched",

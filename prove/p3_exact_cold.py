@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prove.exactness import scene
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "3-exact-cold",

@@ -6,11 +6,11 @@ import random
 
 from prove import paths
 from prove.exactness import Docket
-from prove.judging import Judge
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Bench, backed, fresh_salt, loaded
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Judge
 
 CLAIM = Claim(
     "3-exact-sampled",

@@ -7,7 +7,7 @@ from prove import paths
 from prove.exactness import MORE, gathered, scene
 from prove.paths import History
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "3-exact-ssd",

@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from prove.checks import Checks
 from prove.page_mixes import OCCUPIED, kinds, play
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from services.worker.pages.admission import Admission
 from services.worker.pages.residency import Match
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "3-never-short",

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import loaded, tiny_folder
 from services.worker.runtime.iteration import Budgets
 from services.worker.runtime.job import Event, Failed, Finished, FixedPages, Job, Prefilled, Quiesced, Started, Token
 from services.worker.runtime.kv import KVStore
 from services.worker.runtime.loop import DeviceLoop
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "3-no-starvation",

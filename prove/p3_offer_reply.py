@@ -37,7 +37,7 @@ from libs.tunnel import Handlers, Registry, RouteClosedError, Side, Tunnel
 from libs.tunnel.grpc_carrier import dial
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage, staged
+from tests.support.cluster import Stage, staged
 
 CLAIM = Claim("3-offer-reply", "under full decode a worker replies to an offer within 25 ms at p99", seed=37)
 LIMIT_MS = 25.0

@@ -12,11 +12,11 @@ from pydantic import JsonValue
 from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from libs.controller.protocol import Sampling
 from prove.checks import Checks
-from prove.judging import Generation, Judge
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Ask, Bench, Exchange, tiny_folder
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Generation, Judge
 
 CLAIM = Claim("3-serialized", "serialized and batched handlers: the same tokens and the same page accounting", seed=33)
 

@@ -21,12 +21,12 @@ from pydantic import JsonValue
 from libs.controller.protocol import ResultStatus, Tier
 from prove.checks import Checks
 from prove.paths import History
-from prove.processes import resident_bytes
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Ask, Bench, Exchange, backed, fresh_salt
 from services.worker.pages.eviction import EvictionReason
+from tests.support.cluster import Stage
+from tests.support.processes import resident_bytes
+from tests.support.prompts import Prose
 
 CLAIM = Claim(
     "3-soak",

@@ -23,11 +23,11 @@ from cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from libs.continuation.chain import TAIL_TOKENS
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2, worker_pb2_grpc
 from prove.checks import Checks
-from prove.judging import Generation, Judge
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from prove.stores import Stores, service, stores
+from tests.support.cluster import Stage
+from tests.support.prompts import Prose
+from tests.support.reference import Generation, Judge
+from tests.support.stores import Stores, service, stores
 
 CLAIM = Claim(
     "3-threads",

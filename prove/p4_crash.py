@@ -9,17 +9,20 @@ from __future__ import annotations
 
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.suites import judge, suite
 from services.catalog.collect.run import Step
-from tests.worker_storage.test_crash_points import POINTS
+from tests.services.worker.kv_transfer.test_crash_points import POINTS
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "4-crash",
     "a real process killed at every step of publish, promote and GC, restarted: no fact without bytes; orphans found",
     seed=41,
 )
-_WORKER, _COLLECT = "tests/worker_storage/test_crash_points.py", "tests/catalog/test_collect_crash.py"
+_WORKER, _COLLECT = (
+    "tests/services/worker/kv_transfer/test_crash_points.py",
+    "tests/services/catalog/test_collect_crash.py",
+)
 _WITHIN_S = 1_200.0
 
 

@@ -29,8 +29,8 @@ from libs.contracts.segue.v1 import catalog_pb2_grpc
 from prove import endpoint_map
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from prove.stores import s3_settings, service
+from tests.support.cluster import Stage
+from tests.support.stores import s3_settings, service
 
 CLAIM = Claim(
     "4-epochs",

@@ -25,8 +25,8 @@ from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 from prove import endpoint_map
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.routed import Tenant, wanted
-from prove.stage import Stage, staged
+from tests.support.cluster import Stage, staged
+from tests.support.router_client import Tenant, wanted
 
 CLAIM = Claim(
     "4-etcd-away",

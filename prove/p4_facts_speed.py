@@ -26,19 +26,19 @@ from cli.embedded.etcd import EtcdServer
 from cli.embedded.minio import MinioServer
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from prove.checks import Checks
-from prove.processes import resident_bytes
 from prove.report import Claim, Outcome, Size
-from prove.routed import Tenant as Asking
-from prove.routed import generate
-from prove.stage import Stage, staged
-from prove.stores import s3_settings, service
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Put
 from services.catalog.facts.keys import Keys
 from services.catalog.facts.values import pack
-from tests.catalog.rig import Bucket, Tenant, registration
-from tests.catalog.rig import model as made_model
-from tests.fixtures.fault_proxy import FaultProxy
+from tests.services.catalog.rig import Bucket, Tenant, registration
+from tests.services.catalog.rig import model as made_model
+from tests.support.cluster import Stage, staged
+from tests.support.fault_proxy import FaultProxy
+from tests.support.processes import resident_bytes
+from tests.support.router_client import Tenant as Asking
+from tests.support.router_client import generate
+from tests.support.stores import s3_settings, service
 
 CLAIM = Claim(
     "4-facts-speed",

@@ -36,14 +36,14 @@ from libs.controller.catalog_facts import Node
 from libs.controller.protocol import Tier
 from prove import paths
 from prove.checks import Checks
-from prove.judging import Court, Generation, Judge, Tally
 from prove.paths import History
 from prove.peer_server import PeerServer, peer_server
-from prove.prose import Prose
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
 from prove.worker_bench import Ask, Backing, Bench, Exchange, backed, fresh_salt, loaded
-from tests.fixtures.fault_proxy import FaultProxy
+from tests.support.cluster import Stage
+from tests.support.fault_proxy import FaultProxy
+from tests.support.prompts import Prose
+from tests.support.reference import Court, Generation, Judge, Tally
 
 CLAIM = Claim(
     "4-faults",

@@ -13,9 +13,9 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "4-golden",
@@ -27,8 +27,8 @@ _ROOT = Path(__file__).resolve().parents[1]
 _PROCESS_S = 300.0
 _BOTH = """
 import json, sys
-from tests.continuation import reference
-from tests.continuation.test_golden import library_vectors
+from tests.libs.continuation import reference
+from tests.libs.continuation.test_golden import library_vectors
 for line in sys.argv[1:]:
     inputs = json.loads(line)
     print(json.dumps([library_vectors(inputs), reference.vectors(inputs)]))

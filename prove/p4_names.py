@@ -26,10 +26,10 @@ from cli.embedded.models import default_cache, prepare
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_grpc
 from prove.checks import Checks
-from prove.judging import Generation, Judge
 from prove.report import Claim, Outcome, Size
-from prove.routed import Answer, Tenant, generate
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.reference import Generation, Judge
+from tests.support.router_client import Answer, Tenant, generate
 
 CLAIM = Claim(
     "4-names",

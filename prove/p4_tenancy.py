@@ -25,8 +25,8 @@ from libs.continuation.tenancy import owner
 from libs.contracts.segue.v1 import catalog_pb2
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.routed import Tenant, generate
-from prove.stage import Stage, staged
+from tests.support.cluster import Stage, staged
+from tests.support.router_client import Tenant, generate
 
 CLAIM = Claim(
     "4-tenancy",

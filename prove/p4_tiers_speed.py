@@ -30,9 +30,9 @@ from libs.chunks.local import LocalDirectory
 from libs.chunks.object_store import Bucket, ObjectStore
 from libs.continuation.keys import ObjectKey
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "4-tiers-speed",

@@ -27,7 +27,7 @@ from prove.hostile_ends import End, RouterEnd, WorkerEnd, differences, router_en
 from prove.hostile_frames import FRAMES, FrameKindOf
 from prove.hostile_messages import MessageKind, router_messages, worker_messages
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "5-frames",

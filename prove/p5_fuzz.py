@@ -13,7 +13,7 @@ from cli.sim.fuzzing import batches, document
 from libs.simulation.fuzz import summarise
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "5-fuzz",

@@ -36,7 +36,7 @@ from libs.simulation.world import World
 from prove.checks import Checks
 from prove.herd import Herd, Run
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage, staged
+from tests.support.cluster import Stage, staged
 
 CLAIM = Claim(
     "5-herd",

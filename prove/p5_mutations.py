@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from prove.checks import Checks
 from prove.mutants import EQUIVALENT, Honest, Mutant, Verdict, hunt, mutants, shown_by
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "5-mutations",

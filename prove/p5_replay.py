@@ -15,9 +15,9 @@ from libs.simulation.shrink import shrink
 from libs.simulation.strict import parse, render
 from prove.checks import Checks
 from prove.mutants import Mutant, mutants
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "5-replay",

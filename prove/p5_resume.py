@@ -13,9 +13,9 @@ from cli.embedded.models import DEMO_MODEL
 from prove.checks import Checks
 from prove.cut_streams import Cut, Rounds, figures
 from prove.deadly_prompts import deadly
-from prove.judging import Judge
 from prove.report import Claim, Outcome, Size
-from prove.stage import UNHURRIED, Stage, staged
+from tests.support.cluster import UNHURRIED, Stage, staged
+from tests.support.reference import Judge
 
 CLAIM = Claim(
     "5-resume",

@@ -28,9 +28,9 @@ from libs.controller.protocol import Resident, Tier
 from libs.controller.residency import ResidencyIndex
 from prove import cell, compiled, decisions_bench, large_pages
 from prove.checks import Checks
-from prove.processes import finished, resident_bytes
 from prove.report import ROOT, Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished, resident_bytes
 
 CLAIM = Claim(
     "5-scale",

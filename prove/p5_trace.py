@@ -12,9 +12,9 @@ from typing import Any
 from pydantic import JsonValue
 
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "5-trace",

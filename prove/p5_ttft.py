@@ -24,7 +24,7 @@ from libs.controller.protocol import Tier
 from prove.checks import Checks
 from prove.mixed_load import Lengths, Level, MixedLoad
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage, on, staged
+from tests.support.cluster import Stage, on, staged
 
 CLAIM = Claim(
     "5-ttft",

@@ -21,8 +21,8 @@ from libs.pool.pool import TunnelPool
 from libs.pool.replacement import Replacements
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.cancelling import bind_points, commit_points, map_changes, replacement_points, writers_degrade
+from tests.libs.pool.cancelling import bind_points, commit_points, map_changes, replacement_points, writers_degrade
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "6-cancel",

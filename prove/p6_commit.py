@@ -19,9 +19,9 @@ from pydantic import JsonValue
 from prove.checks import Checks
 from prove.commit_waves import Pool, Wave, pool_of, settled, wave
 from prove.cut_streams import Cut, Rounds
-from prove.judging import Judge, Tally
 from prove.report import Claim, Outcome, Size
-from prove.stage import UNHURRIED, Stage, staged
+from tests.support.cluster import UNHURRIED, Stage, staged
+from tests.support.reference import Judge, Tally
 
 CLAIM = Claim(
     "6-commit",

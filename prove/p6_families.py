@@ -16,8 +16,8 @@ from libs.pool.model import CellTarget, WorkerTarget
 from prove.checks import Checks
 from prove.pooled import LIMIT_S, ZERO, EchoProcess, Pooled, echoing, pooled, until
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.rig import CALM
+from tests.libs.pool.rig import CALM
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "6-families",

@@ -23,8 +23,8 @@ from prove.p6_stopped_consumer import TELLING
 from prove.pool_day import CURVE, NIGHT_HOURS, Day, day
 from prove.pooled import LIMIT_S, ZERO, Pooled, echoing, pooled, until
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.rig import CALM
+from tests.libs.pool.rig import CALM
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "6-floor",

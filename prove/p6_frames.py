@@ -18,9 +18,9 @@ from statistics import median
 from pydantic import JsonValue
 
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "6-frames",

@@ -18,10 +18,10 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.test_invariants import PLANTED
+from tests.libs.pool.test_invariants import PLANTED
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "6-invariants",

@@ -23,14 +23,14 @@ from libs.tunnel import CloseReason, Route, RouteClosedError
 from prove.checks import Checks
 from prove.pool_worker import break_elected, hearing
 from prove.pooled import LIMIT_S, ZERO, EchoProcess, Pooled, echoing, pooled, until
-from prove.processes import resident_bytes
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool import test_logical_hours as hours
-from tests.pool.logical import logically
-from tests.pool.rig import CALM
-from tests.pool.test_idle_routes import ten_minutes
-from tests.pool.world import World
+from tests.libs.pool import test_logical_hours as hours
+from tests.libs.pool.logical import logically
+from tests.libs.pool.rig import CALM
+from tests.libs.pool.test_idle_routes import ten_minutes
+from tests.libs.pool.world import World
+from tests.support.cluster import Stage
+from tests.support.processes import resident_bytes
 
 CLAIM = Claim(
     "6-nobody-hangs",

@@ -28,8 +28,8 @@ from prove.checks import Checks
 from prove.echo_worker import TOKEN
 from prove.pooled import LIMIT_S, ZERO, Pooled, echoing, pooled, until
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.rig import CALM
+from tests.libs.pool.rig import CALM
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "6-routes",

@@ -21,8 +21,8 @@ from prove.echo_worker import DELTA
 from prove.pool_worker import offering
 from prove.pooled import LIMIT_S, ZERO, EchoProcess, Pooled, echoing, pooled, until
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.rig import CALM
+from tests.libs.pool.rig import CALM
+from tests.support.cluster import Stage
 
 CLAIM = Claim(
     "6-stopped-consumer",

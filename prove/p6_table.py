@@ -14,10 +14,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from prove.checks import Checks
-from prove.processes import finished
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
-from tests.pool.table import Row, copy, red_without, rows
+from tests.libs.pool.table import Row, copy, red_without, rows
+from tests.support.cluster import Stage
+from tests.support.processes import finished
 
 CLAIM = Claim(
     "6-table",

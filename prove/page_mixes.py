@@ -19,7 +19,7 @@ from services.worker.pages.errors import InsufficientPagesError
 from services.worker.pages.pool import PagePool
 from services.worker.pages.route import Continuation
 from services.worker.pages.sizing import GroupSpec, PageSizes
-from tests.worker.pool_device import Device, Slot
+from tests.services.worker.pool_device import Device, Slot
 
 SIZES = PageSizes(page=16, chunk=256, step=96)
 OCCUPIED = 0.95

@@ -18,11 +18,11 @@ import torch
 
 from libs.controller.catalog_facts import Node, Replica, ReplicaState
 from libs.controller.protocol import Sampling, Tier, TokenLogprobs
-from prove.judging import Generation
 from prove.peer_server import PeerServer
-from prove.prose import Prose
 from prove.worker_bench import Ask, Bench, Exchange, NotInTimeError, fresh_salt
 from services.worker.runtime.grammars import MaskFactory
+from tests.support.prompts import Prose
+from tests.support.reference import Generation
 
 CHUNK = 256
 _FLOOD = 16

@@ -18,7 +18,7 @@ from libs.pool.events import PoolEvent
 from libs.pool.knobs import PoolPolicy
 from libs.pool.model import CellTarget
 from libs.simulation.traces.recorded import SHIPPED, Recorded, read
-from tests.pool.world import World, endpoint
+from tests.libs.pool.world import World, endpoint
 
 CURVE = (0, 0, 0, 0, 0, 0, 0, 0, 2, 30, 200, 700, 900, 500, 800, 1_000, 700, 400, 500, 300, 120, 40, 8, 4)
 """Requests an hour and cell, by the hour. The night is the first eight hours: nobody comes."""

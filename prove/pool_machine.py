@@ -1,7 +1,7 @@
 """The pool's state machine over its pure core, as a process: `python -m prove.pool_machine SEED EXAMPLES STEPS`.
 
 Prints, as one line of JSON, what was reached, and the violation if there was one. `--planted NAME` runs it on a core in
-which that bug of `tests/pool/test_invariants.py` is planted.
+which that bug of `tests/libs/pool/test_invariants.py` is planted.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import invariant, run_state_machine_as_test
 
 from libs.pool.floor import Reason
-from tests.pool.machine import PoolMachine
-from tests.pool.test_invariants import _FULL, PLANTED
+from tests.libs.pool.machine import PoolMachine
+from tests.libs.pool.test_invariants import _FULL, PLANTED
 
 _BATCH = 100
 """Examples a seed: what is drawn first in a run is drawn widest."""

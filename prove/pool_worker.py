@@ -24,7 +24,7 @@ from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from libs.tunnel import Carrier, Closed, CloseReason, Registry, Route, Tunnel, TunnelClosedError
 from libs.tunnel.grpc_carrier import dial
-from tests.worker import rig as worker_rig
+from tests.services.worker import rig as worker_rig
 
 ROUTER = "router-1"
 

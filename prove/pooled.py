@@ -18,9 +18,9 @@ from libs.pool.knobs import PoolPolicy
 from libs.pool.model import Endpoint
 from libs.pool.pool import TunnelPool
 from libs.tunnel import Handlers, Registry, Side, Tunnel, TunnelConfig
-from prove.processes import started
-from tests.fixtures.fault_proxy import FaultProxy
-from tests.pool.rig import CALM, Seen, dial_endpoint
+from tests.libs.pool.rig import CALM, Seen, dial_endpoint
+from tests.support.fault_proxy import FaultProxy
+from tests.support.processes import started
 
 LIMIT_S = 60.0
 """Of every wait: for busy machines; nothing here is judged by it."""

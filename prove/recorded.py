@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 _CALL_S = 5.0
 _PAUSE_S = 0.1

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import grpc.aio
 
 from libs.contracts.segue.v1 import pool_pb2, router_pb2, router_pb2_grpc
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 WITHIN_S = 60.0
 CALL_S = 30.0

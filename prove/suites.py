@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from prove.checks import Checks
-from prove.processes import finished
+from tests.support.processes import finished
 
 _ROOT = Path(__file__).resolve().parents[1]
 

@@ -47,8 +47,6 @@ from libs.controller.protocol import (
 from libs.controller.wire_fields import from_proto, to_proto
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
-from prove.stage import Stage
-from prove.stores import s3_settings, stores
 from services.worker.assembly import Engine, Handlers, Unstored
 from services.worker.endpoint.interpreter import Interpreter
 from services.worker.engine import compute_of, engine_of
@@ -57,6 +55,8 @@ from services.worker.pages.route import Continuation
 from services.worker.runtime.grammars import MaskFactory
 from services.worker.settings import WorkerSettings
 from services.worker.storage import Storage
+from tests.support.cluster import Stage
+from tests.support.stores import s3_settings, stores
 
 _CALL_S = 10.0
 _PATIENCE_S = 600.0

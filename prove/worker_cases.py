@@ -23,8 +23,8 @@ from prove import paths
 from prove.p3_offer_reply import quantile
 from prove.paths import History, Played
 from prove.peer_server import peer_server
-from prove.prose import Prose
 from prove.worker_bench import Ask, Bench, fresh_salt
+from tests.support.prompts import Prose
 
 _MEMORY_BYTES = 512 << 20
 MORE = 24

@@ -20,12 +20,9 @@ import pytest
 from hypothesis import settings
 
 if TYPE_CHECKING:
-    from xdist.remote import Producer
-
     from cli.embedded.etcd import EtcdServer
     from cli.embedded.minio import MinioServer
-    from tests.fixtures.lanes import Lanes
-    from tests.fixtures.servers import BackgroundSupervisor
+    from tests.support.servers import BackgroundSupervisor
 
 # A suite that is green stays green until something changes. `--hypothesis-profile=default` looks for new examples.
 # No deadline: how long an example takes says more of the machine than of the code.
@@ -33,30 +30,25 @@ settings.register_profile("repeatable", derandomize=True, print_blob=True, deadl
 settings.load_profile("repeatable")
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Lanes:
-    """See tests/fixtures/lanes.py."""
-    from tests.fixtures.lanes import Lanes
-
-    return Lanes(config, log)
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--soak", action="store_true", help="Run randomized and repeated tests at their full size.")
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    from tests.fixtures.lanes import turn
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--soak"):
+        for item in items:
+            item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)
 
-    items.sort(key=turn)
 
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    from tests.fixtures.lanes import give_way
-
-    give_way(item)
+@pytest.fixture(scope="session")
+def soak(pytestconfig: pytest.Config) -> bool:
+    """Whether `--soak` was given, as in `seeds = 20_000 if soak else 200`."""
+    return pytestconfig.getoption("--soak")
 
 
 @pytest.fixture(scope="session")
 def background_servers() -> Iterator[BackgroundSupervisor]:
-    from tests.fixtures.servers import BackgroundSupervisor
+    from tests.support.servers import BackgroundSupervisor
 
     with BackgroundSupervisor() as supervisor:
         yield supervisor

@@ -2,7 +2,7 @@
 
 A `Source` can be read; a `Tier` can be written too (a peer is a source alone: what lies there is its own business).
 
-Contract (tests/chunks/conformance.py holds each tier to it). `get` returns the bytes as they lie there, unchecked,
+Contract (tests/libs/chunks/conformance.py holds each tier to it). `get` returns the bytes as they lie there, unchecked,
 and raises MissingObjectError where there are none; reading while the same key is being written finds nothing or the
 whole. `put` makes the whole object visible at once, durable when it returns, and leaves an existing one alone
 (`created` False): keys end in the content id, so two writers of one key mean the same bytes. Every call ends within

@@ -7,6 +7,6 @@ depend on: the model's weights, architecture, layer layout and numeric recipe (`
 (`keys`).
 
 Everything here is pure: no clock, no file, no network, no randomness; the same arguments give the same bytes in
-every process, on every machine. The encodings are frozen (tests/continuation/golden.json): changing one loses every
+every process, on every machine. The encodings are frozen (tests/libs/continuation/golden.json): changing one loses every
 cache there is.
 """

@@ -11,10 +11,10 @@ import pytest
 
 from prove import p4_epochs, p4_etcd_away, p4_faults, p4_golden, p4_tenancy, p4_tiers_speed
 from prove.checks import Checks
-from prove.judging import Tally
 from prove.p4_tenancy import Found, Times, paired_p
 from prove.report import Outcome
-from prove.routed import Tenant
+from tests.support.reference import Tally
+from tests.support.router_client import Tenant
 
 SECRET = "07" * 32
 TENANTS = [Tenant("acme", SECRET), Tenant("umbrella", SECRET)]

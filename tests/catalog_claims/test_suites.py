@@ -6,8 +6,8 @@ from prove.checks import Checks
 from prove.suites import counted, judge
 
 REPORT = """<testsuites><testsuite>
-<testcase classname="tests.chunks.test_conformance" name="test_a[memory]"/>
-<testcase classname="tests.chunks.test_conformance" name="test_a[peer]"/>
+<testcase classname="tests.libs.chunks.test_conformance" name="test_a[memory]"/>
+<testcase classname="tests.libs.chunks.test_conformance" name="test_a[peer]"/>
 {more}
 </testsuite></testsuites>"""
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from cli.demo.exact import Case
 from cli.demo.talk import Answer, Pieces
 from cli.embedded.cluster import WorkerHandle
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 Body = Mapping[str, object]
 SAMPLED: Body = {"temperature": 0.75, "top_p": 0.875, "seed": 11}

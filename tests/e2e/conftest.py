@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from prove.stage import UNHURRIED, Stage, staged
 from tests.e2e.leaks import nothing_held, whole
 from tests.e2e.oracle import Oracle
 from tests.e2e.oracle import oracle as reference
+from tests.support.cluster import UNHURRIED, Stage, staged
 
 
 class Log:

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from cli.demo.facts import describe
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 
 async def whole(stage: Stage, within: float = 60.0) -> None:

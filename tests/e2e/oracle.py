@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from cli.demo.exact import REFERENCE, Case, Verdict
-from prove.processes import started
+from tests.support.processes import started
 
 _WITHIN_S = 60.0
 

@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from libs.contracts.segue.v1 import router_pb2
-from prove.stage import Stage
 from tests.e2e.chats import complete, prompt
 from tests.e2e.leaks import held, nothing_held
+from tests.support.cluster import Stage
 
 LEFT_WITHIN_S = 2.0
 LONG = 3_000

@@ -11,7 +11,7 @@ from prove import report
 from prove.__main__ import main, names, program
 from prove.checks import Checks
 from prove.report import Claim, Outcome, Size
-from prove.stage import Stage
+from tests.support.cluster import Stage
 
 
 @pytest.mark.parametrize("name", names())

@@ -11,9 +11,10 @@ from pathlib import Path
 
 from cli.embedded.binaries import GRPCURL, ensure
 from prove.debug_commands import DOCUMENT, commands
-from prove.processes import finished, started
-from prove.stage import Stage
-from tests.e2e.test_decisions import ROOT, listed
+from tests.e2e.test_decisions import listed
+from tests.support.cluster import Stage
+from tests.support.paths import REPO_ROOT
+from tests.support.processes import finished, started
 
 TIMEOUT_S = 60.0
 EXPECTED = {
@@ -42,10 +43,10 @@ async def run(command: str, env: dict[str, str]) -> str:
     """Return a shell command's output, or the first message if the command is an endless watch."""
     argv = ["bash", "-eu", "-o", "pipefail", "-c", command]
     if "/Watch" in command:
-        async with started(argv, env=env, cwd=ROOT, loud=True) as process, asyncio.timeout(TIMEOUT_S):
+        async with started(argv, env=env, cwd=REPO_ROOT, loud=True) as process, asyncio.timeout(TIMEOUT_S):
             assert process.stdout is not None
             return (await process.stdout.readuntil(b"\n}")).decode()
-    result = await finished(argv, TIMEOUT_S, env=env, cwd=ROOT)
+    result = await finished(argv, TIMEOUT_S, env=env, cwd=REPO_ROOT)
     assert result.code == 0, f"{command}\n{result.output}"
     return result.stdout
 

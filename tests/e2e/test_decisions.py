@@ -6,24 +6,23 @@ import asyncio
 import json
 import os
 import sys
-from pathlib import Path
 from typing import Any
 
 import grpc.aio
 
 from libs.continuation.tenancy import DEFAULT_TENANT, salt
 from libs.contracts.segue.v1 import common_pb2, router_pb2, router_pb2_grpc
-from prove.stage import Stage
 from tests.e2e.chats import complete, prompt
+from tests.support.cluster import Stage
+from tests.support.paths import REPO_ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 _APPENDED_S = 30.0
 
 
 async def segue(stage: Stage, *arguments: str) -> tuple[int, Any]:
     """(exit code, the document it printed) of `segue decisions`."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "decisions", *arguments, "--json", cwd=ROOT,
+        sys.executable, "-m", "cli", "decisions", *arguments, "--json", cwd=REPO_ROOT,
         env={**os.environ, "SEGUE_CATALOG": stage.cluster.catalog_target},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip

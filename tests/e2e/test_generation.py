@@ -11,10 +11,10 @@ import pytest
 from cli.demo.talk import Answer
 from libs.continuation.tenancy import DEFAULT_TENANT, salt
 from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
-from prove.stage import Stage
 from tests.e2e.chats import SAMPLED, Body, case, complete, prompt
 from tests.e2e.oracle import Oracle
-from tests.fixtures.load import Arrivals, chat_pieces, run_load
+from tests.support.cluster import Stage
+from tests.support.load import Arrivals, chat_pieces, run_load
 
 KINDS: dict[str, Body] = {
     "hot": {"temperature": 1.5, "seed": 3},

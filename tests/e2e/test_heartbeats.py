@@ -9,11 +9,11 @@ from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.discovery import DiscoveryEffect, Observed, Registry
 from libs.controller.protocol import Heartbeat
 from libs.controller.wire_fields import to_proto
-from tests.fixtures.fault_proxy import FaultProxy
-from tests.router.rig import eventually
-from tests.router.rig import running as router_running
-from tests.worker.rig import EPOCH
-from tests.worker.rig import running as worker_running
+from tests.services.router.rig import eventually
+from tests.services.router.rig import running as router_running
+from tests.services.worker.rig import EPOCH
+from tests.services.worker.rig import running as worker_running
+from tests.support.fault_proxy import FaultProxy
 
 LOSSES = 4
 

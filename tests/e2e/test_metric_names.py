@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from prove.stage import Stage
 from tests.e2e.chats import complete, prompt
+from tests.support.cluster import Stage
 
 ABBREVIATED_UNIT = r"s|ms|us|ns|sec|b|kb|mb|gb|tb|pb|m|h|d"
 DERIVED_UNIT = r"(nano|micro|milli|kilo|kibi|mega|mebi|giga|gibi)(seconds|bytes)|minutes|hours|days|weeks|bits"

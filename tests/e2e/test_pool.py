@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,11 +12,11 @@ import pytest
 from cli.demo.talk import Answer
 from libs.contracts.segue.v1 import router_pb2
 from prove.router_pool import WITHIN_S, router_of, shown, until
-from prove.stage import Stage
 from tests.e2e.chats import SAMPLED, Body, case, complete, prompt
 from tests.e2e.oracle import Oracle
+from tests.support.cluster import Stage
+from tests.support.paths import REPO_ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 HOWS: tuple[Body | None, ...] = (None, SAMPLED, None, SAMPLED)
 TOKENS = 400
 """Of each stream: long enough to be still running when something is done in its midst."""
@@ -95,7 +94,7 @@ async def test_a_worker_drained_at_the_router_finishes_what_it_runs_and_gets_not
 
 async def top(stage: Stage, *arguments: str) -> tuple[int, str, str]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "top", "--router", stage.cluster.router_target, *arguments, cwd=ROOT,
+        sys.executable, "-m", "cli", "top", "--router", stage.cluster.router_target, *arguments, cwd=REPO_ROOT,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     async with asyncio.timeout(WITHIN_S):
@@ -113,7 +112,7 @@ async def test_top_shows_the_tunnels(stage: Stage) -> None:
     for name in stage.cluster.workers:
         assert name in text
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "top", "--router", "127.0.0.1:1", "--once", cwd=ROOT,
+        sys.executable, "-m", "cli", "top", "--router", "127.0.0.1:1", "--once", cwd=REPO_ROOT,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     async with asyncio.timeout(WITHIN_S):

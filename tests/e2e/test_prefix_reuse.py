@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cli.embedded.models import DEMO_MODEL
-from prove.stage import UNHURRIED, Stage, staged
+from tests.support.cluster import UNHURRIED, Stage, staged
 
 # A three-token title, then ". The tide comes in and the tide goes out" repeated.
 PROMPT = ([25520, 10803, 1993] + [30, 378, 17662, 2216, 281, 284, 260, 17662, 3935, 578] * 26)[:256]

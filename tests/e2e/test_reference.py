@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cli.demo.exact import Case, all_exact
-from prove.stage import Stage
 from tests.e2e.chats import SAMPLED, complete, prompt
 from tests.e2e.oracle import Oracle
+from tests.support.cluster import Stage
 
 
 async def test_one_changed_token_is_caught(stage: Stage, oracle: Oracle) -> None:

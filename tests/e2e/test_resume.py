@@ -7,9 +7,9 @@ import asyncio
 from cli.demo.facts import describe
 from cli.demo.scenario import demo_text
 from cli.demo.talk import Answer
-from prove.stage import Stage
 from tests.e2e.chats import SAMPLED, Body, case, complete, prompt, worker_of
 from tests.e2e.oracle import Oracle
+from tests.support.cluster import Stage
 
 PAGE_TOKENS = 16
 HISTORY = 2_064

@@ -17,7 +17,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from prove.processes import alive, descendants, finished, started
+from tests.support.processes import alive, descendants, finished, started
 
 READY_WITHIN_S = 60.0
 SERVICES = ("catalog", "router", "ingress", "worker")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.k8s_check import ROOT, check, folders, main, render
+from k8s.check import ROOT, check, folders, main, render
 
 
 def test_base_and_every_overlay_are_whole(capsys: pytest.CaptureFixture[str]) -> None:
@@ -20,7 +20,7 @@ def test_base_and_every_overlay_are_whole(capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_called_by_its_path() -> None:
-    done = subprocess.run([sys.executable, "tools/k8s_check.py"], cwd=ROOT, capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "k8s/check.py"], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -1,13 +1,12 @@
 """The manifests, the worker and `segue up` agree on the default model and on where its files are."""
 
-from pathlib import Path
-
 import yaml
 
 from cli.embedded.models import DEFAULT_MODEL
 from services.worker.settings import WorkerSettings
+from tests.support.paths import REPO_ROOT
 
-BASE = Path(__file__).parents[2] / "k8s" / "base"
+BASE = REPO_ROOT / "k8s" / "base"
 
 
 def test_ingress_reads_the_model_that_workers_download() -> None:

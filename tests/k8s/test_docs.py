@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from k8s.check import ROOT
+from k8s.rules import settings_of
 from libs.service.settings import SERVICES, ServiceSettings
-from tools.k8s_check import ROOT
-from tools.k8s_rules import settings_of
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from k8s.check import ROOT
+from k8s.rules import settings_of
 from libs.service.settings import SERVICES
-from tools.k8s_check import ROOT
-from tools.k8s_rules import settings_of
 
 
 def lines(service: str) -> list[str]:

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tools.k8s_check import ROOT, render, schema_problems
-from tools.k8s_rules import RULES, problems
+from k8s.check import ROOT, render, schema_problems
+from k8s.rules import RULES, problems
 
 Objects = list[dict[str, Any]]
 
@@ -241,7 +241,7 @@ def test_planted_fault_is_caught(embedded: Objects, plant: Callable[[Objects], N
 def test_every_rule_has_a_planted_fault(embedded: Objects, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a rule left out, some fault above goes unseen."""
     for rule in RULES:
-        monkeypatch.setattr("tools.k8s_rules.RULES", tuple(other for other in RULES if other is not rule))
+        monkeypatch.setattr("k8s.rules.RULES", tuple(other for other in RULES if other is not rule))
         assert any(_unseen(embedded, plant, said) for plant, said in FAULTS), rule.__name__
 
 

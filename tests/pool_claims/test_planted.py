@@ -27,11 +27,11 @@ from prove import (
 )
 from prove.checks import Checks
 from prove.pool_day import day
-from tests.pool.logical import logically
-from tests.pool.rig import CALM
-from tests.pool.table import rows
-from tests.pool.test_idle_routes import ten_minutes
-from tests.pool.test_invariants import _FULL, _shared_limit
+from tests.libs.pool.logical import logically
+from tests.libs.pool.rig import CALM
+from tests.libs.pool.table import rows
+from tests.libs.pool.test_idle_routes import ten_minutes
+from tests.libs.pool.test_invariants import _FULL, _shared_limit
 
 
 @pytest.mark.parametrize("name", ["a guard that keeps what it took", "a victim that stays Preparing"])

@@ -12,9 +12,9 @@ from prove import p6_commit
 from prove.checks import Checks
 from prove.commit_waves import Covered, Wave
 from prove.cut_streams import WAYS, Cut
-from prove.judging import Tally
 from prove.p6_commit import CLOSES, DRAINS
-from prove.streams import Seen
+from tests.support.reference import Tally
+from tests.support.streams import Seen
 
 PROMPT, TOKENS = [2, 7, 7], [5, 6, 7, 8]
 

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from libs.controller.protocol import ResultStatus, Sampling
-from prove.prose import Prose
 from prove.worker_bench import Ask, Bench, fresh_salt
+from tests.support.prompts import Prose
 
 ALLOWED = ((40, 41, 42), (50,))
 

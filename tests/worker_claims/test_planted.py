@@ -12,13 +12,11 @@ import pytest
 from prove import p3_cases, p3_checkpoint_decode, p3_no_starvation, p3_offer_reply, p3_serialized, p3_soak, paths
 from prove.checkpoint_modes import Mode
 from prove.checks import Checks
-from prove.judging import Generation, Judge, Tally
 from prove.p3_checkpoint_decode import Rounds
 from prove.p3_never_short import without_the_copied_page
 from prove.p3_serialized import _Plan, compare
 from prove.page_mixes import play
 from prove.paths import History
-from prove.prose import Prose
 from prove.worker_bench import Ask, Bench, fresh_salt
 from services.worker.pages.books import Books
 from services.worker.pages.pool import PagePool
@@ -26,6 +24,8 @@ from services.worker.pages.route import Reservation
 from services.worker.runtime.iteration import Batch, Budgets, LaneView, plan
 from services.worker.runtime.job import Event, Finished, Started
 from services.worker.runtime.serial import SerialLoop
+from tests.support.prompts import Prose
+from tests.support.reference import Generation, Judge, Tally
 
 # --- 3-exact ---
 

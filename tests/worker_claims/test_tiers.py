@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from prove.judging import Judge
 from prove.paths import History
-from prove.prose import Prose
-from prove.stores import s3_settings
 from prove.worker_bench import Backing, Bench
 from prove.worker_cases import Player
-from tests.catalog.rig import running, settings
+from tests.services.catalog.rig import running, settings
+from tests.support.prompts import Prose
+from tests.support.reference import Judge
+from tests.support.stores import s3_settings
 
 
 @pytest.fixture

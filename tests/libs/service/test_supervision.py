@@ -1,0 +1,31 @@
+"""Events that must not stop a service. `test_lifecycle` covers the crashes that do."""
+
+import asyncio
+import json
+
+import pytest
+
+from libs.supervision import spawn
+from tests.support.crashes import recorded_crashes
+
+
+async def test_finished_and_cancelled_tasks_are_not_crashes() -> None:
+    with recorded_crashes() as crashes:
+        finished, cancelled = spawn(asyncio.sleep(0), "finished"), spawn(asyncio.Event().wait(), "cancelled")
+        cancelled.cancel()
+        await asyncio.wait({finished, cancelled})
+    assert crashes.empty()
+
+
+async def test_an_error_in_a_dependencys_callback_goes_to_the_previous_handler() -> None:
+    loop = asyncio.get_running_loop()
+    original, passed_on = loop.get_exception_handler(), loop.create_future()
+    loop.set_exception_handler(lambda _, context: passed_on.set_exception(context["exception"]))
+    try:
+        with recorded_crashes() as crashes:
+            loop.call_soon(json.loads, "{")
+            with pytest.raises(json.JSONDecodeError):
+                await asyncio.wait_for(passed_on, 60)
+    finally:
+        loop.set_exception_handler(original)
+    assert crashes.empty()

@@ -1,0 +1,182 @@
+"""Hostile requests get a clear 4xx for bounded work, while other requests go on."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import random
+import sys
+from array import array
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from pydantic import ValidationError
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
+
+from services.ingress import http_server, memo, text_model
+from services.ingress.errors import ApiError
+from services.ingress.json_limits import MAX_NODES, estimate_memory
+from services.ingress.limits import MemoryBudget, PromptMeter, Reservation
+from services.ingress.model_files import ModelFiles
+from services.ingress.schemas import ChatBody, CompletionBody
+from services.ingress.text_model import TextModel
+from tests.services.ingress.fake_router import Exchange, answering
+from tests.services.ingress.hostile import ATTACKS, TEXT, ingress_process, post
+from tests.services.ingress.rig import WITHIN_S, eventually, running
+
+HEAD = b"POST /tokenize HTTP/1.1\r\nhost: x\r\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads peak memory from /proc")
+async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Path) -> None:
+    context = 131_072
+    streams: list[Exchange] = []
+
+    async def script(exchange: Exchange) -> None:
+        if len(exchange.prompt) > 1:
+            await answering([50])(exchange)
+        else:
+            streams.append(exchange)
+            exchange.tokens([50], 0)
+            await exchange.cancelled.wait()
+
+    live = {"model": "m", "prompt": [50], "stream": True, "max_tokens": 100}
+    async with (
+        asyncio.timeout(120),
+        ingress_process(folder, context, script) as ingress,
+        httpx.AsyncClient(timeout=120) as http,
+        http.stream("POST", f"http://127.0.0.1:{ingress.port}{TEXT}", json=live) as stream,
+    ):
+        lines = (line async for line in stream.aiter_lines() if line)
+        await anext(lines)
+        attacks = [*ATTACKS.values(), ATTACKS["wide words"]]
+        assert len(attacks) == 20
+        sent = [asyncio.create_task(post(ingress.port, one.path, one.body())) for one in attacks]
+        for index, done in enumerate(asyncio.as_completed(sent), 1):
+            await done
+            streams[0].tokens([50], index)
+            assert '"choices"' in await anext(lines)
+        for attack, task in zip(attacks, sent, strict=True):
+            status, answer = task.result()
+            if status == 429:  # alone, it must reach the limit that it aims at
+                status, answer = await post(ingress.port, attack.path, attack.body())
+            assert (status // 100, answer["error"]["code"]) == (4, attack.code), attack.fields
+            assert len(json.dumps(answer)) < 2_000
+        full = {"model": "m", "prompt": "a " * (context // 2 - 1), "max_tokens": 1}
+        _, answer = await post(ingress.port, TEXT, json.dumps(full).encode())
+        assert answer["usage"]["total_tokens"] == context
+        assert ingress.peak_rss_mib() < 512
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"prompt": [-1] * 999},
+        {"prompt": [[-1] * 999]},
+        {"messages": [{}] * 999},
+        {"messages": [{"role": "user", "content": [{}] * 999}]},
+        {"messages": [dict.fromkeys(map(str, range(999)))]},
+        dict.fromkeys(map(str, range(999))),
+    ],
+)
+def test_validation_errors_do_not_grow_with_the_body(fields: dict[str, Any]) -> None:
+    with pytest.raises(ValidationError) as error:
+        (CompletionBody if "prompt" in fields else ChatBody).model_validate({"model": "m"} | fields)
+    assert error.value.error_count() < 20
+
+
+def test_only_json_outside_strings_counts() -> None:
+    assert estimate_memory(json.dumps({"prompt": '\\"[{,' * MAX_NODES + "9" * 999}).encode())
+    with pytest.raises(ApiError, match="arrays"):
+        estimate_memory(json.dumps({"a": "\\", "b": [[]] * MAX_NODES}).encode())
+
+
+@pytest.mark.parametrize("family", ["byte level", "metaspace", "tokens span words"])
+async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = ["the", "hall", " ", " ", "   ", "\n", ".", "'s", "123", "é", "日本。", "😀", "<eos>"]
+    text = "".join(random.Random(1).choices(parts, k=6_000))
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.decoder = decoders.ByteLevel()
+    if family == "byte level":
+        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
+    elif family == "metaspace":
+        tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first")
+    else:
+        tokenizer.normalizer = normalizers.Prepend("▁")
+    trainer = trainers.BpeTrainer(vocab_size=100, special_tokens=["<eos>"], show_progress=False)
+    tokenizer.train_from_iterator([text], trainer)
+    monkeypatch.setattr(text_model, "_PIECE_CHARACTERS", 100)
+    monkeypatch.setattr(text_model, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
+    assert await TextModel("m", ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
+
+
+async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
+    meter = PromptMeter(4_096, "prompt", Reservation(MemoryBudget(1 << 30)))
+    with pytest.raises(ApiError, match="context length is 4096"):
+        await TextModel.load("m", folder).encode("a " * 1_000_000, meter)
+    assert meter.tokens < 20_000
+
+
+async def test_a_refused_body_is_freed_without_the_garbage_collector(folder: Path) -> None:
+    async with running(folder, answering([50])) as rig:
+        gc.disable()
+        try:
+            assert (await rig.chat("a " * 20_000, user="refused")).status_code == 400
+            await rig.at_rest()
+            assert not [one for one in gc.get_objects(0) if type(one) is ChatBody and one.user == "refused"]
+        finally:
+            gc.enable()
+
+
+async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folder: Path) -> None:
+    async with running(folder, answering([50]), request_memory_bytes=4 << 20) as rig:
+        budget, port = rig.ingress.api.memory, rig.ingress.server.port
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(HEAD + b"content-length: 8000000\r\n\r\n" + b" " * (3 << 20))
+        await eventually(lambda: budget.reserved_bytes == 3 << 20, "upload received")
+        assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 429
+        assert (await rig.chat()).status_code == 200
+        writer.close()
+        await rig.at_rest()
+        assert budget.reserved_bytes == 0
+        assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 413
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        pytest.param(b"a: b\r\n" * 200 + b"\r\n", id="headers"),
+        pytest.param(b"a: " + b"b" * 33_000 + b"\r\n\r\n", id="long header"),
+        pytest.param(b"transfer-encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 16_385, id="chunks"),
+    ],
+)
+async def test_http_framing_is_bounded(folder: Path, rest: bytes) -> None:
+    async with running(folder) as rig, asyncio.timeout(WITHIN_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", rig.ingress.server.port)
+        writer.write(HEAD + rest)
+        assert b"at most 128 headers" in await reader.read()
+        writer.close()
+        await rig.at_rest()
+
+
+@pytest.mark.parametrize("crowded", [False, True])
+async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.MonkeyPatch, crowded: bool) -> None:
+    monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", 0)
+    if not crowded:
+        monkeypatch.setattr(http_server, "_KEEP_ALIVE_S", 0.01)
+    async with running(folder, max_requests=1) as rig, asyncio.timeout(WITHIN_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", rig.ingress.server.port)
+        if crowded:
+            assert (await rig.http.get("/healthz")).status_code == 200
+        assert await reader.read() == b""
+        writer.close()
+
+
+def test_the_memo_is_bounded_across_tenants() -> None:
+    turns, ids = memo.TurnMemo(8 << 20, 256), array("I", bytes(7 << 20))
+    for tenant in range(12):
+        turns.remember(memo.Scope(str(tenant), "m"), "text", ids, None)
+    assert 56 << 20 < turns.bytes <= 64 << 20

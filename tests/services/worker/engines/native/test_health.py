@@ -1,0 +1,80 @@
+"""A broken device stops the worker; bad requests do not."""
+
+import weakref
+from collections.abc import Callable
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from services.worker.model.load import LoadedModel
+from services.worker.runtime.attention import StepState
+from services.worker.runtime.errors import DeviceFailedError, RuntimeClosedError
+from services.worker.runtime.job import Failed, Quiesced
+from tests.services.worker.engines.native.harness import Harness, Subject
+from tests.services.worker.engines.native.test_serial import serialized
+from tests.support.crashes import recorded_crashes
+
+MakeHarness = Callable[[Subject], Harness]
+both_loops = pytest.mark.parametrize(
+    "make", [lambda subject: Harness(subject, lanes=1), serialized], ids=["batched", "serialized"]
+)
+
+
+@both_loops
+@pytest.mark.parametrize("symptom", ["illegal memory access", "NaN"])
+async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
+    tiny: Subject, make: MakeHarness, symptom: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nan = torch.full((1, tiny.model.descriptor.vocab), torch.nan)
+    broken = Mock(return_value=nan) if symptom == "NaN" else Mock(side_effect=RuntimeError(symptom))
+    monkeypatch.setattr(LoadedModel, "logits", broken)
+    harness = make(tiny)
+    harness.loop.warmed()
+    for key in ("running", "waiting"):
+        harness.loop.submit(harness.job(key, tiny.prompt(20, seed=1), 5))
+    with recorded_crashes() as crashes, harness:
+        _, error = await crashes.next()
+        assert isinstance(error, DeviceFailedError)
+        assert symptom in str(error)
+        assert isinstance(harness.ended("running"), Failed)
+        assert isinstance(harness.ended("waiting"), Quiesced)
+        with pytest.raises(RuntimeClosedError):
+            harness.loop.submit(harness.job("late", tiny.prompt(20, seed=1), 5))
+
+
+@both_loops
+def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
+    tiny: Subject, make: MakeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness, forward = make(tiny), LoadedModel.hidden
+    allocations: list[weakref.ref[torch.Tensor]] = []
+    probes = 0
+
+    def small_device(model: LoadedModel, state: StepState) -> torch.Tensor:
+        nonlocal probes
+        probes += state.kv is not harness.kv
+        if state.step.tokens.numel() > 30 or any(tensor() is not None for tensor in allocations):
+            activations = torch.zeros(1)
+            allocations.append(weakref.ref(activations))
+            raise torch.OutOfMemoryError
+        return forward(model, state)
+
+    monkeypatch.setattr(LoadedModel, "hidden", small_device)
+    harness.loop.warmed()
+    with harness:
+        for key in range(10):
+            harness.loop.submit(harness.job(key, tiny.prompt(40, seed=1), 5))
+            harness.finish(key)
+            assert isinstance(harness.ended(key), Failed)
+        assert len(harness.run(harness.job("small", tiny.prompt(20, seed=1), 5))) == 5
+    assert probes == 10
+
+
+@both_loops
+async def test_a_sink_that_loses_events_stops_the_worker(tiny: Subject, make: MakeHarness) -> None:
+    harness, planted = make(tiny), RuntimeError("planted")
+    harness.on_events = Mock(side_effect=planted)
+    with recorded_crashes() as crashes, harness:
+        harness.loop.submit(harness.job("a", tiny.prompt(20, seed=1), 5))
+        assert (await crashes.next())[1] is planted
