@@ -228,13 +228,13 @@ def purge(
     items, last = run(context.obj, command)
     if as_json:
         plain = plain_collected(items, last.totals, dry_run)
-        print_json({**plain, "pinned": last.pinned, "nodes": list(last.nodes)})
+        print_json({**plain, "pinned": last.pinned, "nodes": list(last.volume_ids)})
         return
     tables.collected(items, dry_run)
     if last.pinned:
         console.print(f"{last.pinned} chunks stay because of pins (--include-pinned takes them too)")
-    if last.nodes:
-        console.print(f"told to drop their copies: {', '.join(last.nodes)}")
+    if last.volume_ids:
+        console.print(f"told to drop their copies: {', '.join(last.volume_ids)}")
 
 
 @app.command()

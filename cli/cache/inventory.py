@@ -55,7 +55,7 @@ class Sum:
         self.pinned += listed.HasField("pin")
         self.use_days += listed.use_days
         self.last_use_day = max(self.last_use_day, listed.last_use_day)
-        for node in {replica.node for replica in listed.replicas if replica.state == _READY}:
+        for node in {replica.volume_id for replica in listed.replicas if replica.state == _READY}:
             self.replicas[node] = self.replicas.get(node, 0) + 1
 
     def plain(self) -> dict[str, Any]:
@@ -104,7 +104,7 @@ def plain_chunk(listed: pb.ListedChunk) -> dict[str, Any]:
         ],
         "replicas": [
             {
-                "node": r.node,
+                "node": r.volume_id,
                 "group": r.group,
                 "state": pb.ReplicaState.Name(r.state).removeprefix("REPLICA_STATE_").lower(),
                 "content_id": r.content_id,

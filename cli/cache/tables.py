@@ -36,7 +36,7 @@ def chunks(rows: Iterable[pb.ListedChunk]) -> None:
     table.add_column("pinned by")
     for row in rows:
         chunk = row.chunk
-        nodes = sorted({r.node[:8] for r in row.replicas if r.state == pb.REPLICA_STATE_READY})
+        nodes = sorted({r.volume_id[:8] for r in row.replicas if r.state == pb.REPLICA_STATE_READY})
         table.add_row(
             chunk.hash[:16],
             row.fingerprint[:12],
@@ -68,7 +68,7 @@ def collected(items: Iterable[pb.Collected], dry: bool) -> None:
     by_reason: dict[tuple[str, str], tuple[int, int]] = {}
     for item in items:
         reason = pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower().replace("_", " ")
-        kind = "object" if item.key else ("replica" if item.node else "chunk")
+        kind = "object" if item.key else ("replica" if item.volume_id else "chunk")
         if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
             kind = "upload"
         count, size = by_reason.get((kind, reason), (0, 0))

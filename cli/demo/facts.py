@@ -59,9 +59,9 @@ class Facts:
         began = time.perf_counter()
         while time.perf_counter() - began < within:
             found = await self.catalog.Lookup(asked, timeout=_CALL_S)
-            nodes = [*found.nodes, found.tail] if found.HasField("tail") else list(found.nodes)
+            nodes = [*found.entries, found.tail] if found.HasField("tail") else list(found.entries)
             end = nodes[-1].chunk.end if nodes else 0
-            there = node is None or all(any(replica.node == node for replica in one.replicas) for one in nodes)
+            there = node is None or all(any(replica.volume_id == node for replica in one.replicas) for one in nodes)
             if end >= wanted and there:
                 return (time.perf_counter() - began) * 1e3
             await asyncio.sleep(_POLL_S)

@@ -57,7 +57,7 @@ class Endpoint:
     family: str = ""
     models: tuple[str, ...] = ()
     capacity_pages: int = 0
-    node: str = ""
+    volume_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +74,9 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One group of one chunk in the chunk directory with UUID `node`."""
+    """One group of one chunk in the chunk directory with UUID `volume_id`."""
 
-    node: str
+    volume_id: str
     group: str
     state: ReplicaState
     content_id: str

@@ -82,7 +82,7 @@ class Places:
             return found
         disks: dict[str, int] = {}
         for replica in node.replicas:
-            slot = self._slot_of_node(replica.node) if replica.state is ReplicaState.READY else None
+            slot = self._slot_of_node(replica.volume_id) if replica.state is ReplicaState.READY else None
             if slot is not None:
                 disks[replica.group] = disks.get(replica.group, 0) | 1 << slot
         chunk = node.chunk

@@ -66,7 +66,7 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.Receipt: catalog_pb2.Receipt,
     catalog_facts.Replica: catalog_pb2.Replica,
     catalog_facts.Chunk: catalog_pb2.Chunk,
-    catalog_facts.Node: catalog_pb2.Node,
+    catalog_facts.Node: catalog_pb2.ChunkEntry,
 }
 # Of a delivery the request's id stands beside the event, in the enclosing Delivery: see `wire`.
 _OUTSIDE = {

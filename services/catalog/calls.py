@@ -12,7 +12,6 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.service.errors import ServiceError
-from services.catalog.collect.collector import Collector
 from services.catalog.etcd.errors import EtcdError, EtcdFullError, EtcdUnavailableError
 from services.catalog.facts.decisions import Decisions
 from services.catalog.facts.demand_map import DemandHub
@@ -28,6 +27,7 @@ from services.catalog.facts.replicas import Replicas
 from services.catalog.facts.retentions import Retentions
 from services.catalog.facts.uses import Uses
 from services.catalog.facts.workers import Workers
+from services.catalog.gc.collector import Collector
 from services.catalog.metrics import CatalogMetrics
 from services.catalog.rebuild import Rebuilder
 from services.catalog.store import StoreError, StoreUnavailableError

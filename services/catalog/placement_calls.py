@@ -26,20 +26,20 @@ class PlacementCalls(Calls):
 
     async def ListDemands(self, request: pb.ListDemandsRequest, context: Any) -> pb.ListDemandsResponse:
         with self._call("ListDemands"):
-            found = await self._facts.demands.list(request.node, request.page_size, request.page_token)
+            found = await self._facts.demands.list(request.volume_id, request.page_size, request.page_token)
             demands, token, revision = found
             return pb.ListDemandsResponse(demands=demands, next_page_token=token, revision=revision)
 
     async def WatchDemands(self, request: pb.WatchDemandsRequest, context: Any) -> AsyncIterator[pb.DemandMap]:
         with self._call("WatchDemands"):
-            async with aclosing(self._facts.demand_map.watch(request.node, self._first_map_within_s)) as maps:
+            async with aclosing(self._facts.demand_map.watch(request.volume_id, self._first_map_within_s)) as maps:
                 async for newest in maps:
                     yield newest
             raise stopping()
 
     async def ConfirmRemovals(self, request: pb.ConfirmRemovalsRequest, context: Any) -> pb.ConfirmRemovalsResponse:
         with self._call("ConfirmRemovals"):
-            revision = await self._facts.demands.confirm(request.node, request.chunks)
+            revision = await self._facts.demands.confirm(request.volume_id, request.chunks)
             return pb.ConfirmRemovalsResponse(revision=revision)
 
     async def Pin(self, request: pb.PinRequest, context: Any) -> pb.PinResponse:

@@ -24,7 +24,6 @@ from libs.continuation.keys import KEY_VERSION, ObjectKey, key_prefix, parse_key
 from libs.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, header_size, read_header
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import ServiceError
-from services.catalog.collect.ownership import Ownership
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Get
 from services.catalog.facts.errors import (
@@ -38,6 +37,7 @@ from services.catalog.facts.errors import (
 from services.catalog.facts.garbage import unpack_garbage
 from services.catalog.facts.keys import Keys, check_hex
 from services.catalog.facts.publish import Publisher
+from services.catalog.gc.ownership import BucketOwnership
 from services.catalog.parallel import gather
 from services.catalog.store import Listed, ObjectStore
 
@@ -85,7 +85,7 @@ class Rebuilder:
 
     def __init__(self, etcd: EtcdClient, keys: Keys, store: ObjectStore, publisher: Publisher) -> None:
         self._etcd, self._keys, self._store, self._publisher = etcd, keys, store, publisher
-        self._ownership = Ownership(etcd, keys, store)
+        self._ownership = BucketOwnership(etcd, keys, store)
 
     async def run(self, fingerprint: str, dry: bool) -> AsyncGenerator[pb.RebuildResponse]:
         """Progress, the last message `done`. Raises InvalidRequestError."""

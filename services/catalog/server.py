@@ -15,10 +15,6 @@ from libs.service.errors import StartError
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from services.catalog.calls import Facts
-from services.catalog.collect.collector import Collector
-from services.catalog.collect.ownership import OF_ANOTHER
-from services.catalog.collect.regular import collect_regularly
-from services.catalog.collect.run import Limits, Reached, unobserved
 from services.catalog.etcd.backoff import Backoff
 from services.catalog.etcd.client import EtcdClient, Login, Tls
 from services.catalog.etcd.errors import EtcdError, EtcdUnavailableError
@@ -36,6 +32,10 @@ from services.catalog.facts.replicas import Replicas
 from services.catalog.facts.retentions import Keeping, Retentions
 from services.catalog.facts.uses import Uses
 from services.catalog.facts.workers import Workers
+from services.catalog.gc.collector import Collector
+from services.catalog.gc.ownership import OF_ANOTHER
+from services.catalog.gc.regular import collect_regularly
+from services.catalog.gc.run import Limits, Reached, unobserved
 from services.catalog.metrics import CatalogMetrics
 from services.catalog.rebuild import Rebuilder
 from services.catalog.servicer import CatalogServicer

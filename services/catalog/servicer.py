@@ -68,7 +68,9 @@ class CatalogServicer(PlacementCalls, UpkeepCalls, DecisionCalls):
 
     async def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
         with self._call("Publish"):
-            published, revision = await self._facts.publisher.publish(request.fingerprint, request.chunks, request.node)
+            published, revision = await self._facts.publisher.publish(
+                request.fingerprint, request.chunks, request.volume_id
+            )
             return pb.PublishResponse(chunks=published, revision=revision)
 
     async def SetReplica(self, request: pb.SetReplicaRequest, context: Any) -> pb.SetReplicaResponse:

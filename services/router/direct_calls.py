@@ -68,7 +68,7 @@ def _asked(offer: Offer) -> worker_pb2.WorkerGenerateRequest:
     )
     for node in offer.chain:
         shown = to_proto(node)
-        assert isinstance(shown, catalog_pb2.Node)
+        assert isinstance(shown, catalog_pb2.ChunkEntry)
         asked.chain.append(shown)
     return asked
 

@@ -145,7 +145,7 @@ class Lookups:
             return
         finally:
             self._under_way -= 1
-        nodes = [from_proto(Node, node) for node in found.nodes]
+        nodes = [from_proto(Node, node) for node in found.entries]
         if not known:
             # The catalog has answered for the whole chain: what it does not name any more was collected.
             self.cache.forget(fingerprint, (node.hash for node in entry.chain.chunks[len(nodes) :]))

@@ -46,13 +46,13 @@ class PeerBook:
         peers: dict[str, Peer] = {}
         new: list[Peer] = []
         for endpoint in endpoints.endpoints:
-            if not endpoint.node or endpoint.node == self._own:
+            if not endpoint.volume_id or endpoint.volume_id == self._own:
                 continue
-            known = self._peers.get(endpoint.node)
+            known = self._peers.get(endpoint.volume_id)
             if known is None or (known.address, known.epoch) != (endpoint.address, endpoint.epoch):
                 known = self._client.peer(endpoint.address, endpoint.epoch)
                 new.append(known)
-            peers[endpoint.node] = known
+            peers[endpoint.volume_id] = known
         self._peers = peers
         return new
 

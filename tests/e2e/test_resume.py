@@ -63,7 +63,7 @@ async def test_a_chat_goes_on_from_the_object_store_and_from_the_disk_of_a_worke
     first = await complete(fresh, prompt(HISTORY - 31, seed=77), 32)
     assert len(first.processed) == HISTORY
     home = worker_of(fresh, first)
-    node = (await describe(home.target)).endpoint.node
+    node = (await describe(home.target)).endpoint.volume_id
     await fresh.facts.durable(first.processed, node=node)
     other = next(worker for worker in fresh.cluster.workers.values() if worker is not home)
 

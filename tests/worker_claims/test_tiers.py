@@ -10,7 +10,7 @@ import pytest
 from prove.paths import History
 from prove.worker_bench import Backing, Bench
 from prove.worker_cases import Player
-from tests.services.catalog.rig import running, settings
+from tests.services.catalog.support.server import catalog_settings, running_catalog
 from tests.support.prompts import Prose
 from tests.support.reference import Judge
 from tests.support.stores import s3_settings
@@ -19,7 +19,7 @@ from tests.support.stores import s3_settings
 @pytest.fixture
 async def backing(folder, etcd_server, s3_server, tmp_path) -> AsyncIterator[Backing]:
     prefix = f"claims-{secrets.token_hex(6)}/"
-    async with running(settings(etcd_server.endpoint, s3_server, prefix)) as catalog:
+    async with running_catalog(catalog_settings(etcd_server.endpoint, s3_server, prefix)) as catalog:
         yield Backing(folder, catalog.target, s3_settings(s3_server), tmp_path, own=True)
 
 

@@ -40,7 +40,7 @@ def unpack_demand(parts: Sequence[str], value: bytes) -> pb.Demand:
     stored = json.loads(value)
     _, fingerprint, hash, node = parts
     return pb.Demand(
-        fingerprint=fingerprint, hash=hash, node=node, priority=stored["priority"], requester=stored["requester"]
+        fingerprint=fingerprint, hash=hash, volume_id=node, priority=stored["priority"], requester=stored["requester"]
     )
 
 
@@ -61,7 +61,7 @@ class Demands:
         for demand in demands:
             check_ids(demand.fingerprint, demand.hash)
             check_text("requester", demand.requester, _REQUESTER_BYTES)
-            key = self._keys.demand(demand.fingerprint, demand.hash, check_node(demand.node))
+            key = self._keys.demand(demand.fingerprint, demand.hash, check_node(demand.volume_id))
             targets.append(Target(demand.fingerprint, demand.hash, key))
             values[key] = pack_demand(demand)
         lease, granted_s = await self._etcd.grant_lease(ttl_s)
@@ -83,7 +83,7 @@ class Demands:
         keys = []
         for demand in demands:
             check_ids(demand.fingerprint, demand.hash)
-            keys.append(self._keys.demand(demand.fingerprint, demand.hash, check_node(demand.node)))
+            keys.append(self._keys.demand(demand.fingerprint, demand.hash, check_node(demand.volume_id)))
         return await delete_all(self._etcd, keys)
 
     async def list(self, node: str, asked: int, token: str) -> tuple[list[pb.Demand], str, int]:
@@ -94,7 +94,7 @@ class Demands:
         root = self._keys.demands
         page = await read_page(self._etcd, root, root, token, size)
         found = [self._demand(kv) for kv in page.found]
-        return [demand for demand in found if not node or demand.node == node], page.token, page.revision
+        return [demand for demand in found if not node or demand.volume_id == node], page.token, page.revision
 
     async def confirm(self, node: str, chunks: Sequence[pb.ChunkId]) -> int:
         """Forgets removals that a directory has carried out; etcd's revision. Raises InvalidRequestError."""

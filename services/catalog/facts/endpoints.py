@@ -121,7 +121,7 @@ class EndpointHub:
         if self._map is not None and self._map.hash == digest:
             return
         self._map = pb.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
-        self._nodes = frozenset(endpoint.node for endpoint in endpoints if endpoint.node)
+        self._nodes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
         async with self._changed:
             self._changed.notify_all()
 

@@ -149,7 +149,7 @@ class Publisher:
 
     async def omit_lost(self, found: pb.LookupResponse) -> None:
         """Remove the receipts of lost objects from a lookup result. Raises StoreError."""
-        chunks = [node.chunk for node in (*found.nodes, found.tail)]
+        chunks = [node.chunk for node in (*found.entries, found.tail)]
         lost = await self._lost(receipt for chunk in chunks for receipt in chunk.receipts)
         for chunk in chunks:
             _remove_receipts(chunk, lost)
@@ -338,7 +338,7 @@ class Publisher:
         on_node: dict[str, list[pb.Replica]] = {}
         for chunk in chunks if node else ():
             on_node.setdefault(chunk.hash, []).extend(
-                pb.Replica(node=node, group=r.group, state=pb.REPLICA_STATE_READY, content_id=r.content_id)
+                pb.Replica(volume_id=node, group=r.group, state=pb.REPLICA_STATE_READY, content_id=r.content_id)
                 for r in chunk.receipts
             )
         batches = [_Batch()]

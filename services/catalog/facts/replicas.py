@@ -35,7 +35,7 @@ _STATE_NAMES: dict[pb.ReplicaState, str] = {state: name for name, state in _STAT
 def unpack_replicas(node: str, value: bytes) -> list[pb.Replica]:
     """By group, ascending."""
     return [
-        pb.Replica(node=node, group=group, state=_STATES[of["state"]], content_id=of["content_id"])
+        pb.Replica(volume_id=node, group=group, state=_STATES[of["state"]], content_id=of["content_id"])
         for group, of in json.loads(value).items()
     ]
 
@@ -52,7 +52,7 @@ def merged(value: bytes | None, updates: Iterable[pb.Replica]) -> bytes | None:
 
 
 def ready(pairs: Sequence[tuple[bytes, bytes]], nodes: Collection[bytes]) -> bytes:
-    """The ready replicas in the given directories, of one chunk's replica keys and values: pb.Node.replicas,
+    """The ready replicas in the given directories, of one chunk's replica keys and values: pb.ChunkEntry.replicas,
     serialized.
 
     A look-up has hundreds of them, so they are written as bytes rather than built one by one.
@@ -136,7 +136,7 @@ class Replicas:
 def _checked(update: pb.ReplicaUpdate) -> _Target:
     check_hex(update.fingerprint, "fingerprint")
     check_hex(update.hash, "hash")
-    check_node(update.replica.node)
+    check_node(update.replica.volume_id)
     if not update.replica.group:
         raise InvalidRequestError("group", "", "expected a layer group")
     if update.replica.state == pb.REPLICA_STATE_REMOVED:
@@ -145,4 +145,4 @@ def _checked(update: pb.ReplicaUpdate) -> _Target:
         check_hex(update.replica.content_id, "content_id")
     else:
         raise InvalidRequestError("state", update.replica.state, "expected copying, ready, failed or removed")
-    return _Target(update.fingerprint, update.hash, update.replica.node)
+    return _Target(update.fingerprint, update.hash, update.replica.volume_id)

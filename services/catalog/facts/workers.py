@@ -99,9 +99,9 @@ class Workers:
         operations: list[Operation] = [Put(keys.endpoint(endpoint.worker), pack(listed), lease)]
         if stored != epoch:
             operations.append(Put(epoch_key, pack_number(epoch)))
-        if endpoint.node:
+        if endpoint.volume_id:
             # Collection forgets what lies in directories that nobody has claimed for long.
-            operations.append(Put(keys.directory(endpoint.node), pack_number(day_of(self._now_ms()))))
+            operations.append(Put(keys.directory(endpoint.volume_id), pack_number(day_of(self._now_ms()))))
         outcome = await self._etcd.transact(
             compare=[_unchanged(epoch_key, found[0]), *(c for part in parts for c in part.compare)],
             success=[*operations, *(o for part in parts for o in part.operations)],
@@ -162,8 +162,8 @@ def _check_registration(endpoint: pb.Endpoint, models: Sequence[pb.Model], names
     _check_address(endpoint.address)
     if endpoint.family not in _FAMILIES:
         raise InvalidRequestError("family", endpoint.family, "expected ipv4, ipv6 or empty")
-    if endpoint.node:
-        check_node(endpoint.node)
+    if endpoint.volume_id:
+        check_node(endpoint.volume_id)
     if len(models) > MAX_MODELS or len(names) != len(models):
         raise InvalidRequestError(
             "names", len(names), f"expected one name per model, at most {MAX_MODELS} ({len(models)} models)"

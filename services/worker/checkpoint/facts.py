@@ -69,7 +69,7 @@ class CatalogFacts:
         for what in run:
             request.tokens.extend(what.tokens)
         reply = cast("pb.LookupResponse", await self._call(self._stub.Lookup, request))
-        nodes = [*reply.nodes, *([reply.tail] if reply.HasField("tail") else [])]
+        nodes = [*reply.entries, *([reply.tail] if reply.HasField("tail") else [])]
         return {node.chunk.hash: frozenset(receipt.group for receipt in node.chunk.receipts) for node in nodes}
 
     async def publish(self, batch: Sequence[Moved], node: str) -> None:
@@ -77,7 +77,7 @@ class CatalogFacts:
 
         Raises CatalogAwayError, RefusedError (then none of them is recorded, as far as it is about them).
         """
-        request = pb.PublishRequest(fingerprint=batch[0].captured.what.fingerprint, node=node)
+        request = pb.PublishRequest(fingerprint=batch[0].captured.what.fingerprint, volume_id=node)
         for moved in batch:
             what = moved.captured.what
             request.chunks.append(

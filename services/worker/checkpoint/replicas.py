@@ -122,7 +122,7 @@ class ReplicaReporter:
                 pb.ReplicaUpdate(
                     fingerprint=fingerprint,
                     hash=hash,
-                    replica=pb.Replica(node=self._node, group=group, state=state, content_id=content),
+                    replica=pb.Replica(volume_id=self._node, group=group, state=state, content_id=content),
                 )
                 for (fingerprint, hash, group), (content, state) in batch.items()
             ]

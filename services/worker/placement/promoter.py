@@ -87,7 +87,7 @@ class Promoter:
         pause = _FIRST_PAUSE_S
         while True:
             try:
-                async for found in self._stub.WatchDemands(pb.WatchDemandsRequest(node=self._local.node)):
+                async for found in self._stub.WatchDemands(pb.WatchDemandsRequest(volume_id=self._local.node)):
                     pause = _FIRST_PAUSE_S
                     await self.learn(found)
             except grpc.aio.AioRpcError as error:
@@ -232,7 +232,7 @@ class Promoter:
         """
         self._wanted.pop((demand.fingerprint, demand.hash), None)
         self.counts.demands = len(self._wanted)
-        one = pb.DemandId(fingerprint=demand.fingerprint, hash=demand.hash, node=self._local.node)
+        one = pb.DemandId(fingerprint=demand.fingerprint, hash=demand.hash, volume_id=self._local.node)
         with suppress(grpc.aio.AioRpcError):
             await self._stub.RemoveDemands(
                 pb.RemoveDemandsRequest(demands=[one]), timeout=self._settings.call_timeout_s
@@ -252,7 +252,7 @@ class Promoter:
             chunks = [pb.ChunkId(fingerprint=gone.fingerprint, hash=gone.hash) for gone in removals]
             try:
                 await self._stub.ConfirmRemovals(
-                    pb.ConfirmRemovalsRequest(node=self._local.node, chunks=chunks),
+                    pb.ConfirmRemovalsRequest(volume_id=self._local.node, chunks=chunks),
                     timeout=self._settings.call_timeout_s,
                 )
             except grpc.aio.AioRpcError:

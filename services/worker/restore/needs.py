@@ -73,8 +73,8 @@ def needs_of(plan: RestorePlan, node: NodeFill, layout: Layout, directory: str) 
             node.tokens,
             fill,
             receipts.get(fill.group, ""),
-            tuple(replica.content_id for replica in ready if replica.node == directory),
-            tuple(Place(replica.node, replica.content_id) for replica in ready if replica.node != directory),
+            tuple(replica.content_id for replica in ready if replica.volume_id == directory),
+            tuple(Place(replica.volume_id, replica.content_id) for replica in ready if replica.volume_id != directory),
         )
 
     return tuple(need(fill) for fill in node.fills)

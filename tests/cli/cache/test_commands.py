@@ -15,7 +15,7 @@ import pytest
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.transaction import Delete, Put
 from services.catalog.facts.values import pack
-from tests.services.catalog.rig import FULL, WINDOWED
+from tests.services.catalog.support.server import FULL, WINDOWED
 from tests.services.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed
 from tests.support.paths import REPO_ROOT
 

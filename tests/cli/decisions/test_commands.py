@@ -14,7 +14,7 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from tests.cli.decisions.worlds import of_world
-from tests.services.catalog.rig import Rig
+from tests.services.catalog.support.server import RunningCatalog
 from tests.support.paths import REPO_ROOT
 
 NOW_MS = round(time.time() * 1_000)
@@ -43,11 +43,11 @@ class Shell:
 
 
 @pytest.fixture
-def segue(catalog: Rig) -> Shell:
+def segue(catalog: RunningCatalog) -> Shell:
     return Shell(catalog.target)
 
 
-async def kept(catalog: Rig, count: int = 12) -> list[pb.DecisionRecord]:
+async def kept(catalog: RunningCatalog, count: int = 12) -> list[pb.DecisionRecord]:
     """Appended in two batches, a minute apart each, the newest now."""
     records = [record for seed in range(200) if (record := of_world(seed)) is not None][:count]
     for index, record in enumerate(records):
@@ -70,7 +70,7 @@ def _ranked_anew(record: pb.DecisionRecord) -> None:
     record.terms.extend(terms[i] for i in order)
 
 
-async def test_decisions_are_listed_by_request_time_worker_and_reason(catalog: Rig, segue: Shell) -> None:
+async def test_decisions_are_listed_by_request_time_worker_and_reason(catalog: RunningCatalog, segue: Shell) -> None:
     records = await kept(catalog)
     every = await segue.json("list")
     assert [one["request_id"] for one in every] == [record.request_id for record in reversed(records)]
@@ -93,7 +93,7 @@ async def test_decisions_are_listed_by_request_time_worker_and_reason(catalog: R
     assert "is no time" in await segue("list", "--since", "nonsense", code=1)
 
 
-async def test_one_is_shown_with_every_term_of_every_candidate(catalog: Rig, segue: Shell) -> None:
+async def test_one_is_shown_with_every_term_of_every_candidate(catalog: RunningCatalog, segue: Shell) -> None:
     records = await kept(catalog)
     wanted = max(records, key=lambda record: len(record.ranked))
     (shown,) = await segue.json("show", wanted.request_id)
@@ -117,7 +117,7 @@ async def test_one_is_shown_with_every_term_of_every_candidate(catalog: Rig, seg
     assert "no plan 7" in await segue("show", wanted.request_id, "--plan", "7", code=1)
 
 
-async def test_replay_agrees_and_notices_what_the_policy_would_not_do(catalog: Rig, segue: Shell) -> None:
+async def test_replay_agrees_and_notices_what_the_policy_would_not_do(catalog: RunningCatalog, segue: Shell) -> None:
     records = await kept(catalog)
     assert "1 replayed, 0 different" in await segue("replay", records[0].request_id)
     said = await segue.json("replay", "--all")

@@ -122,7 +122,7 @@ def naive_best(world: World) -> dict[str, float]:
                             tiers.add(Tier.OBJECT)
                         for replica in node.replicas:
                             if replica.group == group.name:
-                                tiers.add(Tier.SSD if replica.node == beat.node else Tier.PEER)
+                                tiers.add(Tier.SSD if replica.volume_id == beat.node else Tier.PEER)
                     usable = [tier for tier in order if tier in tiers]
                     if usable:
                         here[group.name] = usable[0]

@@ -50,7 +50,7 @@ def test_a_peer_that_holds_it_in_memory_is_named_by_its_directory() -> None:
     found = plans(heartbeat("w0", tiers=COSTS), heartbeat("w1", tiers=COSTS, resident=in_memory()))
     option = found["w0", Tier.PEER]
     for node in option.chain:
-        named = {(r.node, r.group, r.state, r.content_id) for r in node.replicas}
+        named = {(r.volume_id, r.group, r.state, r.content_id) for r in node.replicas}
         assert named == {("node-w1", name, ReplicaState.READY, "") for name in NAMES}
     # The one that holds it needs nobody.
     assert all(not node.replicas for node in found["w1", Tier.RAM].chain)

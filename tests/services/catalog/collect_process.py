@@ -16,7 +16,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from services.catalog.collect.run import Step
+from services.catalog.gc.run import Step
 from services.catalog.metrics import CatalogMetrics
 from services.catalog.server import assemble
 from services.catalog.settings import CatalogSettings

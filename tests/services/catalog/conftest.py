@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.services.catalog.rig import Bucket, Rig, hex_id, running, settings
+from tests.services.catalog.support.server import Bucket, RunningCatalog, catalog_settings, hex_id, running_catalog
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer
@@ -25,8 +25,8 @@ def prefix() -> str:
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[Rig]:
-    async with running(settings(etcd_server.endpoint, s3_server, prefix, lease_ttl_s=2)) as rig:
+async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[RunningCatalog]:
+    async with running_catalog(catalog_settings(etcd_server.endpoint, s3_server, prefix, lease_ttl_s=2)) as rig:
         yield rig
 
 

@@ -13,7 +13,7 @@ from libs.continuation.object_format import ObjectMetadata
 from libs.continuation.objects import encode_object
 from libs.continuation.tenancy import owner
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from tests.services.catalog.rig import FULL, WINDOWED, Tenant
+from tests.services.catalog.support.server import FULL, WINDOWED, Tenant
 
 GROUPS = {
     FULL: LayerGroup(window=None, kv_heads=1, head_dim=4, dtype="float32", layers=(1,)),

@@ -14,12 +14,21 @@ from typing import TYPE_CHECKING, Any
 from minio import Minio
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.ownership import MARK
-from services.catalog.collect.run import Step
 from services.catalog.etcd.transaction import Get
+from services.catalog.gc.ownership import MARK
+from services.catalog.gc.run import Step
 from services.catalog.server import unix_ms
 from tests.services.catalog.real_chunks import RealTenant
-from tests.services.catalog.rig import FULL, Rig, Tenant, hex_id, model, registration, running, settings
+from tests.services.catalog.support.server import (
+    FULL,
+    RunningCatalog,
+    Tenant,
+    catalog_settings,
+    hex_id,
+    model,
+    registration,
+    running_catalog,
+)
 from tests.support.paths import REPO_ROOT
 
 if TYPE_CHECKING:
@@ -35,7 +44,7 @@ OTHER_TOKENS = [9] * 512
 class Bed:
     """A catalog of its own bucket. `objects` are those that are in it now."""
 
-    catalog: Rig
+    catalog: RunningCatalog
     client: Minio
     bucket: str
     tenant: RealTenant
@@ -51,7 +60,7 @@ class Bed:
     async def publish(self, tokens: list[int], node: str = "") -> list[pb.Chunk]:
         chunks = self.chain(tokens)
         await asyncio.to_thread(self.upload, chunks)
-        request = pb.PublishRequest(fingerprint=self.tenant.fingerprint, chunks=chunks, node=node)
+        request = pb.PublishRequest(fingerprint=self.tenant.fingerprint, chunks=chunks, volume_id=node)
         await self.catalog.stub.Publish(request)
         return chunks
 
@@ -75,12 +84,12 @@ class Bed:
 @asynccontextmanager
 async def bed(etcd: EtcdServer, s3: MinioServer, prefix: str, **changes: Any) -> AsyncIterator[Bed]:
     bucket = f"test-{hex_id(6)}"
-    wanted = settings(etcd.endpoint, s3, prefix, s3_bucket=bucket, **changes)
+    wanted = catalog_settings(etcd.endpoint, s3, prefix, s3_bucket=bucket, **changes)
     client = Minio(s3.endpoint, s3.access_key, s3.secret_key, secure=False, region="us-east-1")
-    async with running(wanted) as catalog:
+    async with running_catalog(wanted) as catalog:
         await catalog.store.ensure_bucket(create=True)
         served = model()
-        await catalog.stub.Register(registration("w", served, node="node-x"))
+        await catalog.stub.Register(registration("w", served, volume_id="node-x"))
         yield Bed(catalog, client, bucket, RealTenant(served.fingerprint))
 
 
@@ -131,7 +140,7 @@ async def test_killed_after_every_step_it_leaves_nothing_false_and_the_next_run_
         kept = await world.publish(OTHER_TOKENS, "node-x")
         pin = pb.ChunkId(fingerprint=world.tenant.fingerprint, hash=kept[1].hash)
         await world.catalog.stub.Pin(pb.PinRequest(chunks=[pin], who="test", why="kept"))
-        elsewhere = pb.Replica(node="node-y", group="g", state=pb.REPLICA_STATE_READY, content_id=hex_id())
+        elsewhere = pb.Replica(volume_id="node-y", group="g", state=pb.REPLICA_STATE_READY, content_id=hex_id())
         update = pb.ReplicaUpdate(fingerprint=pin.fingerprint, hash=pin.hash, replica=elsewhere)
         await world.catalog.stub.SetReplica(pb.SetReplicaRequest(updates=[update]))
         orphans = world.chain([4] * 256) + world.chain(TOKENS[:256], body=b"other")
@@ -202,10 +211,10 @@ async def test_a_purge_over_the_wire(etcd_server: EtcdServer, s3_server: MinioSe
         last = pb.PurgeResponse()
         async for report in world.catalog.stub.Purge(pb.PurgeRequest(owner=chunks[0].owner)):
             last = report
-        assert last.done and list(last.nodes) == ["node-x"]
+        assert last.done and list(last.volume_ids) == ["node-x"]
         assert (last.totals.chunks_removed, last.totals.objects_removed) == (4, 8)
         assert not world.objects() and not await world.chunks()
-        told = await anext(aiter(world.catalog.stub.WatchDemands(pb.WatchDemandsRequest(node="node-x"))))
+        told = await anext(aiter(world.catalog.stub.WatchDemands(pb.WatchDemandsRequest(volume_id="node-x"))))
         assert {r.hash for r in told.removals} == {chunk.hash for chunk in chunks}
 
 
@@ -224,7 +233,7 @@ async def test_look_ups_are_answered_while_many_facts_are_marked(
             nonlocal asked
             while True:
                 found = await world.catalog.stub.Lookup(tenants[0].lookup(tokens[:512]))
-                assert len(found.nodes) == 2
+                assert len(found.entries) == 2
                 asked += 1
 
         asking = asyncio.create_task(ask())

@@ -10,15 +10,15 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import ServiceError
-from services.catalog.collect import facts
-from services.catalog.collect.lock import holding
-from services.catalog.collect.marking import Fact, mark
 from services.catalog.etcd.transaction import Get, Put
 from services.catalog.facts.errors import CollectionLostError, CollectionRunningError
 from services.catalog.facts.garbage import HORIZON_MS
 from services.catalog.facts.replicas import Replicas
+from services.catalog.gc import facts
+from services.catalog.gc.lock import holding
+from services.catalog.gc.marking import Fact, mark
 from tests.services.catalog.memory import Hook
-from tests.services.catalog.rig import FULL
+from tests.services.catalog.support.server import FULL
 from tests.services.catalog.world import DAY_MS, FINGERPRINT, HOUR_MS, World
 
 Prepared = Callable[[World], Awaitable[None]]
@@ -143,7 +143,7 @@ async def told_to_drop(blind: frozenset[str] = frozenset()) -> None:
     async def holds_it_too(world: World) -> None:
         replicas = Replicas(world.etcd(), world.keys)
         chunk = world.chain(0, 0)[1]
-        replica = pb.Replica(node="node-z", group="g", state=pb.REPLICA_STATE_READY, content_id="ab" * 32)
+        replica = pb.Replica(volume_id="node-z", group="g", state=pb.REPLICA_STATE_READY, content_id="ab" * 32)
         update = pb.ReplicaUpdate(fingerprint=FINGERPRINT, hash=chunk.hash, replica=replica)
         _, unknown = await replicas.set([update])
         recorded.append(not unknown)
@@ -221,7 +221,7 @@ def test_parents_before_children_would_be_seen(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(facts, "_PER_TRANSACTION", 1)
     asyncio.run(scenario())
-    from services.catalog.collect import collector
+    from services.catalog.gc import collector
 
     monkeypatch.setattr(collector, "mark", lambda *given, **named: mark(*given, **named)[::-1])
     with pytest.raises(AssertionError, match="without its parent"):
@@ -319,7 +319,9 @@ async def test_the_directories_are_told_what_to_drop_and_forgotten_when_unclaime
     assert not [c for c in done if c.reason == pb.COLLECT_REASON_UNCLAIMED]
     world.now_ms += DAY_MS
     done = await world.collect()
-    assert {(c.node, c.hash) for c in done if c.reason == pb.COLLECT_REASON_UNCLAIMED} == {("node-a", chunks[0].hash)}
+    assert {(c.volume_id, c.hash) for c in done if c.reason == pb.COLLECT_REASON_UNCLAIMED} == {
+        ("node-a", chunks[0].hash)
+    }
     assert world.keys.replica(FINGERPRINT, chunks[0].hash, "node-b") in world.cluster.keys
     assert world.keys.replica(FINGERPRINT, chunks[0].hash, "node-a") not in world.cluster.keys
     assert not [key for key in world.cluster.keys if key.startswith(world.keys.removals("node-a"))]
@@ -369,7 +371,7 @@ async def test_a_purge_takes_everything_of_one_owner_at_once() -> None:
     done = await world.purge(0)
     kept = {chunk.hash for chunk in world.chain(0, 1)[:2]}
     owner = world.chain(0, 0)[0].owner
-    assert done.pinned == 2 and list(done.nodes) == ["node-a"]
+    assert done.pinned == 2 and list(done.volume_ids) == ["node-a"]
     assert {c.hash for c in world.chunks().values() if c.owner == owner} == kept
     assert not world.unnamed()
     done = await world.purge(0, include_pinned=True)

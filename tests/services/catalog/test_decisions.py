@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import common_pb2
 from services.catalog.facts.decisions import Query
-from tests.services.catalog.rig import Rig, code, hex_id
+from tests.services.catalog.support.server import RunningCatalog, code, hex_id
 
 WORKERS = ("w0", "w1", "w2")
 
@@ -46,7 +46,7 @@ def declined_then_completed(request_id: str, decided_ms: int) -> pb.DecisionReco
     )
 
 
-async def test_a_record_comes_back_whole(catalog: Rig) -> None:
+async def test_a_record_comes_back_whole(catalog: RunningCatalog) -> None:
     record = declined_then_completed("req-1", 1_000)
     appended = await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[record]))
     found = await catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="req-1"))
@@ -56,7 +56,7 @@ async def test_a_record_comes_back_whole(catalog: Rig) -> None:
     assert body is not None and len(body) == appended.size and body.count(b"\n") == 1
 
 
-async def test_appending_again_changes_nothing(catalog: Rig) -> None:
+async def test_appending_again_changes_nothing(catalog: RunningCatalog) -> None:
     records = [completed(f"req-{i}", 5_000 + i) for i in range(20)]
     first = await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=records))
     random.Random(1).shuffle(records)
@@ -65,7 +65,7 @@ async def test_appending_again_changes_nothing(catalog: Rig) -> None:
     assert len((await catalog.stub.ListDecisions(pb.ListDecisionsRequest(page_size=100))).records) == 20
 
 
-async def test_the_list_pages_newest_first_over_batches(catalog: Rig) -> None:
+async def test_the_list_pages_newest_first_over_batches(catalog: RunningCatalog) -> None:
     expected = []
     for batch in range(4):
         records = [completed(f"req-{batch}-{i}", 10_000 * batch + i + 1, WORKERS[i % 3]) for i in range(10)]
@@ -93,7 +93,7 @@ async def test_the_list_pages_newest_first_over_batches(catalog: Rig) -> None:
         ({"worker": "w1", "from_ms": 1_004}, set()),
     ],
 )
-async def test_the_list_filters(catalog: Rig, filters: dict, wanted: set[str]) -> None:
+async def test_the_list_filters(catalog: RunningCatalog, filters: dict, wanted: set[str]) -> None:
     records = [completed(f"req-{i}", 1_000 + i) for i in range(3)] + [declined_then_completed("req-3", 1_003)]
     for batch in (records[:2], records[2:]):
         await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=batch))
@@ -101,7 +101,7 @@ async def test_the_list_filters(catalog: Rig, filters: dict, wanted: set[str]) -
     assert {r.request_id for r in found.records} == wanted
 
 
-async def test_an_unknown_request_is_not_found_and_a_bad_batch_refused(catalog: Rig) -> None:
+async def test_an_unknown_request_is_not_found_and_a_bad_batch_refused(catalog: RunningCatalog) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as failure:
         await catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="nobody"))
     assert code(failure) is grpc.StatusCode.NOT_FOUND
@@ -116,7 +116,7 @@ async def test_an_unknown_request_is_not_found_and_a_bad_batch_refused(catalog: 
         assert code(failure) is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_damaged_batch_is_reported_and_passed_over(catalog: Rig) -> None:
+async def test_a_damaged_batch_is_reported_and_passed_over(catalog: RunningCatalog) -> None:
     await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[completed("kept", 1_000)]))
     lost = await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[completed("lost", 2_000)]))
     await catalog.store.remove(lost.key)

@@ -16,7 +16,7 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import read_error
 from services.catalog.etcd.transaction import Get
 from services.catalog.facts.workers import unpack_number
-from tests.services.catalog.rig import code, registration, running, settings
+from tests.services.catalog.support.server import catalog_settings, code, registration, running_catalog
 from tests.services.catalog.test_outage import retried
 
 if TYPE_CHECKING:
@@ -42,8 +42,8 @@ async def test_epochs_grow_over_everything_that_can_happen_to_etcd(
 
     async with Supervisor() as supervisor:
         child = await supervisor.start(server.spec())
-        wanted = settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0, lease_ttl_s=5)
-        async with running(wanted) as one, running(wanted, now_ms=late_clock) as late:
+        wanted = catalog_settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0, lease_ttl_s=5)
+        async with running_catalog(wanted) as one, running_catalog(wanted, now_ms=late_clock) as late:
             kills = 0
             for process in range(PROCESSES):
                 replica = late if process % 3 == 1 else one
@@ -86,8 +86,8 @@ async def test_the_clock_carries_a_new_process_past_what_a_backup_forgot(
     server = EtcdServer.in_dir(tmp_path / "etcd")
     async with Supervisor() as supervisor:
         child = await supervisor.start(server.spec())
-        wanted = settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0)
-        async with running(wanted) as catalog:
+        wanted = catalog_settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0)
+        async with running_catalog(wanted) as catalog:
             first = await catalog.stub.Register(registration("w"))
             await supervisor.stop(child)
             shutil.copytree(server.data_dir, tmp_path / "backup")

@@ -28,11 +28,11 @@ from services.catalog.etcd.watch import Changes, Snapshot, watch_prefix
 from services.catalog.facts.errors import ContendedError
 from services.catalog.facts.races import ATTEMPTS, attempts
 from tests.services.catalog.guarded_etcd import guarded_etcd
-from tests.services.catalog.rig import Rig
+from tests.services.catalog.support.server import RunningCatalog
 from tests.support.fault_proxy import FaultProxy
 
 
-async def test_compare_and_swap(catalog: Rig) -> None:
+async def test_compare_and_swap(catalog: RunningCatalog) -> None:
     key = catalog.keys.prefix.encode() + b"k"
     put, get = Put(key, b"1"), Get(key)
     first = await catalog.etcd.transact(compare=[Unchanged(key, 0)], success=[put], failure=[get])
@@ -44,7 +44,7 @@ async def test_compare_and_swap(catalog: Rig) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 99, 100, 101, 250])
-async def test_reads_are_cut_into_transactions_that_etcd_takes(catalog: Rig, count: int) -> None:
+async def test_reads_are_cut_into_transactions_that_etcd_takes(catalog: RunningCatalog, count: int) -> None:
     prefix = catalog.keys.prefix.encode()
     keys = [prefix + b"%04d" % i for i in range(count)]
     for i in range(0, count, 100):
@@ -55,7 +55,7 @@ async def test_reads_are_cut_into_transactions_that_etcd_takes(catalog: Rig, cou
     assert [kv.key for kv in everything] == keys
 
 
-async def test_a_transaction_over_the_limit_is_refused_before_it_is_sent(catalog: Rig) -> None:
+async def test_a_transaction_over_the_limit_is_refused_before_it_is_sent(catalog: RunningCatalog) -> None:
     with pytest.raises(ValueError, match="101 operations"):
         await catalog.etcd.transact(success=[Get(b"x")] * 101)
 
@@ -66,7 +66,7 @@ def test_prefix_ends() -> None:
         prefix_end(b"\xff")
 
 
-async def test_a_scan_is_one_snapshot_in_pages_until_it_is_compacted(catalog: Rig) -> None:
+async def test_a_scan_is_one_snapshot_in_pages_until_it_is_compacted(catalog: RunningCatalog) -> None:
     root = catalog.keys.prefix.encode()
     keys = [b"%bscan/%03d" % (root, i) for i in range(25)]
     revision = (await catalog.etcd.transact(success=[Put(key, b"old") for key in keys])).revision
@@ -85,7 +85,7 @@ async def test_a_scan_is_one_snapshot_in_pages_until_it_is_compacted(catalog: Ri
             pass
 
 
-async def test_leases(catalog: Rig) -> None:
+async def test_leases(catalog: RunningCatalog) -> None:
     lease, ttl_s = await catalog.etcd.grant_lease(60)
     assert ttl_s == 60 and await catalog.etcd.extend_lease(lease) == 60
     await catalog.etcd.revoke_lease(lease)
@@ -107,7 +107,7 @@ async def test_an_absent_etcd_fails_fast_by_name() -> None:
     await client.close()
 
 
-async def test_a_silent_etcd_fails_at_the_deadline(catalog: Rig) -> None:
+async def test_a_silent_etcd_fails_at_the_deadline(catalog: RunningCatalog) -> None:
     host, _, port = catalog.etcd.endpoint.rpartition(":")
     async with FaultProxy(host, int(port)) as proxy:
         client = EtcdClient(proxy.address, timeout_s=0.3)
@@ -121,7 +121,7 @@ async def test_a_silent_etcd_fails_at_the_deadline(catalog: Rig) -> None:
         await client.close()
 
 
-async def test_a_write_whose_reply_is_lost_is_never_sent_again(catalog: Rig) -> None:
+async def test_a_write_whose_reply_is_lost_is_never_sent_again(catalog: RunningCatalog) -> None:
     """The server commits, then the reply is lost: one request, one error, and a read tells the outcome."""
     key = catalog.keys.prefix.encode() + b"counted"
     sent = 0

@@ -11,7 +11,7 @@ from services.catalog.etcd import fast_reads, transaction
 from services.catalog.etcd.transaction import Get, GetPrefix, Put
 from services.catalog.facts.replicas import merged, ready
 from services.catalog.facts.values import field
-from tests.services.catalog.rig import Rig
+from tests.services.catalog.support.server import RunningCatalog
 
 
 @given(
@@ -27,7 +27,7 @@ def test_fast_requests_are_the_generated_messages_bytes(keys: list[bytes], prefi
 @pytest.mark.parametrize(
     ("keys", "prefixes"), [(0, 0), (1, 0), (0, 1), (100, 0), (100, 1), (99, 3), (150, 170), (0, 250)]
 )
-async def test_fast_reads_find_what_reads_find(catalog: Rig, keys: int, prefixes: int) -> None:
+async def test_fast_reads_find_what_reads_find(catalog: RunningCatalog, keys: int, prefixes: int) -> None:
     root = catalog.keys.prefix.encode()
     puts = [Put(b"%bk/%03d" % (root, i), b"v%d" % i) for i in range(0, 300, 3)]
     await catalog.etcd.transact(success=puts)
@@ -52,10 +52,10 @@ def test_fields_are_written_as_protobuf_does(content: bytes, number: int) -> Non
 
 def test_ready_replicas_are_those_of_the_message() -> None:
     replicas = [
-        pb.Replica(node="n", group="g" * 200, state=pb.REPLICA_STATE_READY, content_id="ab" * 32),
-        pb.Replica(node="n", group="h", state=pb.REPLICA_STATE_COPYING, content_id="cd" * 32),
+        pb.Replica(volume_id="n", group="g" * 200, state=pb.REPLICA_STATE_READY, content_id="ab" * 32),
+        pb.Replica(volume_id="n", group="h", state=pb.REPLICA_STATE_COPYING, content_id="cd" * 32),
     ]
     value = merged(None, replicas)
     assert value is not None
     raw = ready([(b"p/n", value), (b"p/other", value)], {b"n"})
-    assert list(pb.Node.FromString(raw).replicas) == replicas[:1]
+    assert list(pb.ChunkEntry.FromString(raw).replicas) == replicas[:1]

@@ -13,7 +13,18 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import read_error
-from tests.services.catalog.rig import Bucket, Rig, Tenant, code, hex_id, model, registration, running, settings, until
+from tests.services.catalog.support.server import (
+    Bucket,
+    RunningCatalog,
+    Tenant,
+    catalog_settings,
+    code,
+    hex_id,
+    model,
+    registration,
+    running_catalog,
+    until,
+)
 from tests.services.catalog.test_watch import own_etcd
 from tests.support.fault_proxy import FaultProxy
 
@@ -28,21 +39,21 @@ TOKENS = [1] * 256
 @pytest.fixture
 async def proxied(
     etcd_server: EtcdServer, s3_server: MinioServer, prefix: str
-) -> AsyncIterator[tuple[Rig, FaultProxy]]:
+) -> AsyncIterator[tuple[RunningCatalog, FaultProxy]]:
     """A catalog whose link to etcd can be broken."""
     async with FaultProxy("127.0.0.1", etcd_server.client_port) as proxy:
-        wanted = settings(proxy.address, s3_server, prefix, etcd_timeout_s=0.3, lease_ttl_s=5)
-        async with running(wanted) as rig:
+        wanted = catalog_settings(proxy.address, s3_server, prefix, etcd_timeout_s=0.3, lease_ttl_s=5)
+        async with running_catalog(wanted) as rig:
             await anext(aiter(rig.stub.WatchEndpoints(pb.WatchEndpointsRequest())))
             yield rig, proxy
 
 
-def every_call(catalog: Rig, tenant: Tenant) -> dict[str, Any]:
+def every_call(catalog: RunningCatalog, tenant: Tenant) -> dict[str, Any]:
     stub = catalog.stub
-    replica = pb.Replica(node="n", group="g", state=pb.REPLICA_STATE_READY, content_id=hex_id())
+    replica = pb.Replica(volume_id="n", group="g", state=pb.REPLICA_STATE_READY, content_id=hex_id())
     update = pb.ReplicaUpdate(fingerprint=tenant.fingerprint, hash=hex_id(), replica=replica)
     chunk = pb.ChunkId(fingerprint=tenant.fingerprint, hash=hex_id())
-    demand = pb.Demand(fingerprint=tenant.fingerprint, hash=hex_id(), node="n")
+    demand = pb.Demand(fingerprint=tenant.fingerprint, hash=hex_id(), volume_id="n")
     retention = pb.Retention(owner=hex_id(16), idle_days=1)
     return {
         "Register": lambda: stub.Register(registration("w")),
@@ -57,7 +68,7 @@ def every_call(catalog: Rig, tenant: Tenant) -> dict[str, Any]:
         "SetDemands": lambda: stub.SetDemands(pb.SetDemandsRequest(demands=[demand])),
         "RemoveDemands": lambda: stub.RemoveDemands(pb.RemoveDemandsRequest()),
         "ListDemands": lambda: stub.ListDemands(pb.ListDemandsRequest()),
-        "ConfirmRemovals": lambda: stub.ConfirmRemovals(pb.ConfirmRemovalsRequest(node="n")),
+        "ConfirmRemovals": lambda: stub.ConfirmRemovals(pb.ConfirmRemovalsRequest(volume_id="n")),
         "Pin": lambda: stub.Pin(pb.PinRequest(chunks=[chunk])),
         "Unpin": lambda: stub.Unpin(pb.UnpinRequest(chunks=[chunk])),
         "ListPins": lambda: stub.ListPins(pb.ListPinsRequest()),
@@ -82,7 +93,7 @@ async def ended(stream: Any) -> None:
 
 @pytest.mark.parametrize("fault", ["refused", "silent"])
 async def test_every_call_fails_fast_with_a_retry_hint_and_works_again(
-    proxied: tuple[Rig, FaultProxy], fault: str
+    proxied: tuple[RunningCatalog, FaultProxy], fault: str
 ) -> None:
     catalog, proxy = proxied
     tenant = Tenant()
@@ -112,7 +123,7 @@ async def test_every_call_fails_fast_with_a_retry_hint_and_works_again(
 
 
 async def test_watchers_keep_the_last_map_and_get_what_they_missed(
-    proxied: tuple[Rig, FaultProxy], catalog: Rig
+    proxied: tuple[RunningCatalog, FaultProxy], catalog: RunningCatalog
 ) -> None:
     away, proxy = proxied  # the same prefix as `catalog`
     stream = away.stub.WatchEndpoints(pb.WatchEndpointsRequest())
@@ -136,23 +147,25 @@ async def test_watchers_keep_the_last_map_and_get_what_they_missed(
     stream.cancel()
 
 
-async def test_demands_set_while_the_link_is_cut_arrive_after_it(proxied: tuple[Rig, FaultProxy], catalog: Rig) -> None:
+async def test_demands_set_while_the_link_is_cut_arrive_after_it(
+    proxied: tuple[RunningCatalog, FaultProxy], catalog: RunningCatalog
+) -> None:
     away, proxy = proxied  # the same prefix as `catalog`
     tenant = Tenant()
     (chunk,) = tenant.chain(TOKENS)
     await catalog.store_facts(tenant.fingerprint, [chunk])
     async with asyncio.timeout(WITHIN_S):
-        maps = aiter(away.stub.WatchDemands(pb.WatchDemandsRequest(node="n")))
+        maps = aiter(away.stub.WatchDemands(pb.WatchDemandsRequest(volume_id="n")))
         assert not (await anext(maps)).demands
         proxy.refuse = True
         proxy.reset()
-        wanted = pb.Demand(fingerprint=tenant.fingerprint, hash=chunk.hash, node="n", priority=3)
+        wanted = pb.Demand(fingerprint=tenant.fingerprint, hash=chunk.hash, volume_id="n", priority=3)
         await catalog.stub.SetDemands(pb.SetDemandsRequest(demands=[wanted]))
         proxy.heal()
         proxy.reset()
         told = await anext(maps)
         assert [(d.hash, d.priority) for d in told.demands] == [(chunk.hash, 3)]
-        stranger = pb.WatchDemandsRequest(node="not a node")
+        stranger = pb.WatchDemandsRequest(volume_id="not a node")
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await anext(aiter(away.stub.WatchDemands(stranger)))
         assert code(failure) is grpc.StatusCode.INVALID_ARGUMENT
@@ -161,7 +174,7 @@ async def test_demands_set_while_the_link_is_cut_arrive_after_it(proxied: tuple[
 async def test_a_catalog_that_never_saw_etcd_refuses_watchers(s3_server: MinioServer, prefix: str) -> None:
     async with FaultProxy("127.0.0.1", 1) as proxy:
         proxy.refuse = True
-        async with running(settings(proxy.address, s3_server, prefix, etcd_timeout_s=0.3)) as rig:
+        async with running_catalog(catalog_settings(proxy.address, s3_server, prefix, etcd_timeout_s=0.3)) as rig:
             with pytest.raises(grpc.aio.AioRpcError) as failure:
                 await rig.stub.WatchEndpoints(pb.WatchEndpointsRequest()).read()
             assert code(failure) is grpc.StatusCode.UNAVAILABLE
@@ -173,8 +186,8 @@ async def test_workers_and_maps_over_kill_9_of_etcd(tmp_path: Path, s3_server: M
     async with own_etcd(tmp_path / "etcd") as (server, child):
         if not server.safe_to_kill:
             pytest.skip(f"unsupported here: etcd {server.version} may lose data under SIGKILL")
-        wanted = settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0, lease_ttl_s=5)
-        async with running(wanted) as one, running(wanted) as two:
+        wanted = catalog_settings(server.endpoint, s3_server, prefix, etcd_timeout_s=1.0, lease_ttl_s=5)
+        async with running_catalog(wanted) as one, running_catalog(wanted) as two:
             streams = [rig.stub.WatchEndpoints(pb.WatchEndpointsRequest()) for rig in (one, two)]
             for stream in streams:
                 await stream.read()
@@ -217,10 +230,10 @@ async def test_the_object_store_away_is_unavailable_not_undurable(
 ) -> None:
     """A publisher that were told `not durable` would drop a chunk whose bytes are there."""
     async with FaultProxy("127.0.0.1", s3_server.s3_port) as proxy:
-        wanted = settings(
+        wanted = catalog_settings(
             etcd_server.endpoint, s3_server, prefix, s3_endpoint=f"http://{proxy.address}", s3_timeout_s=0.3
         )
-        async with running(wanted) as catalog:
+        async with running_catalog(wanted) as catalog:
             served = model()
             await catalog.stub.Register(registration("w", served))
             tenant = Tenant(served.fingerprint)
@@ -243,7 +256,9 @@ async def test_the_object_store_away_is_unavailable_not_undurable(
 async def test_a_wrong_secret_is_a_broken_catalog_not_a_missing_object(
     etcd_server: EtcdServer, s3_server: MinioServer, prefix: str, bucket: Bucket
 ) -> None:
-    async with running(settings(etcd_server.endpoint, s3_server, prefix, s3_secret_key="wrong")) as catalog:
+    async with running_catalog(
+        catalog_settings(etcd_server.endpoint, s3_server, prefix, s3_secret_key="wrong")
+    ) as catalog:
         served = model()
         await catalog.stub.Register(registration("w", served))
         tenant = Tenant(served.fingerprint)

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.ownership import MARK, Ownership
 from services.catalog.facts.models import Models
 from services.catalog.facts.publish import Publisher
+from services.catalog.gc.ownership import MARK, BucketOwnership
 from services.catalog.rebuild import Rebuilder
 from tests.services.catalog.memory import Cluster, quiet
 from tests.services.catalog.world import DAY_MS, FINGERPRINT, World
@@ -52,10 +52,10 @@ async def test_another_etcd_over_the_same_bucket_leaves_it_alone() -> None:
 
 
 async def test_planted_without_the_mark_everything_of_the_other_would_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def anybody(self: Ownership, *, write: bool = True) -> bool:
+    async def anybody(self: BucketOwnership, *, write: bool = True) -> bool:
         return True
 
-    monkeypatch.setattr(Ownership, "owned", anybody)
+    monkeypatch.setattr(BucketOwnership, "owned", anybody)
     world = await published()
     await last_report(another(world))
     with pytest.raises(AssertionError, match="without bytes"):
@@ -96,12 +96,12 @@ async def test_a_crash_between_the_two_marks_is_mended_and_replicas_agree() -> N
     async def crash() -> None:
         raise CrashError
 
-    halves = Ownership(world.etcd(), world.keys, world.store())
+    halves = BucketOwnership(world.etcd(), world.keys, world.store())
     halves._store.put_if_absent = lambda key, body: crash()  # type: ignore[assignment]
     with pytest.raises(CrashError):
         await halves.owned()
     assert MARK not in world.objects
-    both = [Ownership(world.etcd(), world.keys, world.store()) for _ in range(2)]
+    both = [BucketOwnership(world.etcd(), world.keys, world.store()) for _ in range(2)]
     assert await asyncio.gather(*(one.owned() for one in both)) == [True, True]
     assert MARK in world.objects
 
@@ -111,18 +111,18 @@ async def test_two_clusters_that_meet_an_unmarked_bucket_at_once_do_not_both_own
     for turns in range(6):
         world = World()
         other = another(world)
-        mine = Ownership(world.etcd(), world.keys, world.store())
+        mine = BucketOwnership(world.etcd(), world.keys, world.store())
         done = 0
 
         async def meanwhile(other: World = other, turns: int = turns) -> None:
             nonlocal done
             done += 1
             if done == turns + 1:
-                await Ownership(other.etcd(quiet), other.keys, other.store(quiet)).owned()
+                await BucketOwnership(other.etcd(quiet), other.keys, other.store(quiet)).owned()
 
         mine._store.hook = mine._etcd.hook = meanwhile  # type: ignore[attr-defined]
         await mine.owned()
-        theirs = Ownership(other.etcd(), other.keys, other.store())
+        theirs = BucketOwnership(other.etcd(), other.keys, other.store())
         assert [await mine.owned(), await theirs.owned()].count(True) == 1, turns
 
 

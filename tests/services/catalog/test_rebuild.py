@@ -13,7 +13,7 @@ from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.transaction import DeletePrefix, Put
 from services.catalog.facts.garbage import Condemned, pack_garbage
-from tests.services.catalog.rig import FULL, WINDOWED, hex_id
+from tests.services.catalog.support.server import FULL, WINDOWED, hex_id
 from tests.services.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed
 
 if TYPE_CHECKING:

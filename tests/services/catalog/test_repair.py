@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.ownership import MARK
-from services.catalog.collect.run import Step
+from services.catalog.gc.ownership import MARK
+from services.catalog.gc.run import Step
 from services.catalog.server import unix_ms
 from services.catalog.store import Stat, StoreUnavailableError
-from tests.services.catalog.rig import code
+from tests.services.catalog.support.server import code
 from tests.services.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed, collecting, free_lock, order
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ async def test_what_is_lost_goes_with_what_follows_leaves_first(world: Bed) -> N
     assert set(await world.chunks()) == {chunks[0].hash, *(chunk.hash for chunk in other)}
     await world.check()
     assert world.catalog.metric("segue_catalog_collected_total", reason="bytes_gone") == 3
-    told = await anext(aiter(world.catalog.stub.WatchDemands(pb.WatchDemandsRequest(node="node-x"))))
+    told = await anext(aiter(world.catalog.stub.WatchDemands(pb.WatchDemandsRequest(volume_id="node-x"))))
     assert {removal.hash for removal in told.removals} == {item.hash for item in done}
     # What is left of their bytes goes like any garbage; and what was lost can be published anew.
     await world.publish(TOKENS)

@@ -13,7 +13,15 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import read_error
 from services.catalog.settings import CatalogSettings
 from tests.services.catalog.guarded_etcd import guarded_etcd
-from tests.services.catalog.rig import Bucket, Tenant, code, model, registration, running, settings
+from tests.services.catalog.support.server import (
+    Bucket,
+    Tenant,
+    catalog_settings,
+    code,
+    model,
+    registration,
+    running_catalog,
+)
 
 if TYPE_CHECKING:
     from cli.embedded.minio import MinioServer
@@ -22,7 +30,7 @@ TOKENS = [i // 256 for i in range(3 * 256)] + [5] * 40
 
 
 def guarded_settings(endpoint: str, folder: Path, s3: MinioServer, user: str = "segue") -> CatalogSettings:
-    return settings(
+    return catalog_settings(
         endpoint,
         s3,
         "segue/",
@@ -40,14 +48,14 @@ async def test_two_replicas_over_tls_and_a_login_with_rights_on_the_prefix_alone
 ) -> None:
     async with guarded_etcd(tmp_path) as (endpoint, _):
         wanted = guarded_settings(endpoint, tmp_path, s3_server)
-        async with running(wanted) as one, running(wanted) as two, asyncio.timeout(40):
+        async with running_catalog(wanted) as one, running_catalog(wanted) as two, asyncio.timeout(40):
             served = model()
-            first = await one.stub.Register(registration("w", served, node="node-a"))
+            first = await one.stub.Register(registration("w", served, volume_id="node-a"))
             tenant = Tenant(served.fingerprint)
             chunks = tenant.chain(TOKENS, tail=True)
             await bucket.upload(chunks)
             # Both publish the same at once; each finds what the other wrote.
-            request = pb.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, node="node-a")
+            request = pb.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, volume_id="node-a")
             replies = await asyncio.gather(*(c.stub.Publish(request) for c in (one, two, one, two)))
             assert sum(p.created for reply in replies for p in reply.chunks) == len(chunks)
             for catalog in (one, two):
@@ -55,9 +63,9 @@ async def test_two_replicas_over_tls_and_a_login_with_rights_on_the_prefix_alone
                     if newest.endpoints:
                         break
                 found = await catalog.stub.Lookup(tenant.lookup(TOKENS))
-                assert [n.chunk.hash for n in found.nodes] == [c.hash for c in chunks[:3]]
+                assert [n.chunk.hash for n in found.entries] == [c.hash for c in chunks[:3]]
                 assert found.tail.chunk.hash == chunks[3].hash
-                assert {r.node for r in found.nodes[0].replicas} == {"node-a"}
+                assert {r.volume_id for r in found.entries[0].replicas} == {"node-a"}
             # A newer process through the other replica; the older one is told whoever it asks.
             second = await two.stub.Register(registration("w", served))
             assert second.epoch > first.epoch
@@ -69,9 +77,9 @@ async def test_two_replicas_over_tls_and_a_login_with_rights_on_the_prefix_alone
                 await one.stub.Register(registration("w", served, epoch=first.epoch))
             assert read_error(failure.value).reason == "DUPLICATE_WORKER"
             # A demand set here is watched there.
-            demand = pb.Demand(fingerprint=tenant.fingerprint, hash=chunks[0].hash, node="node-a")
+            demand = pb.Demand(fingerprint=tenant.fingerprint, hash=chunks[0].hash, volume_id="node-a")
             await one.stub.SetDemands(pb.SetDemandsRequest(demands=[demand], ttl_ms=30_000))
-            async for asked in two.stub.WatchDemands(pb.WatchDemandsRequest(node="node-a")):
+            async for asked in two.stub.WatchDemands(pb.WatchDemandsRequest(volume_id="node-a")):
                 if asked.demands:
                     break
             assert asked.demands[0].chunk.hash == chunks[0].hash
@@ -82,7 +90,7 @@ async def test_two_replicas_over_tls_and_a_login_with_rights_on_the_prefix_alone
             async for report in two.stub.Purge(pb.PurgeRequest(owner=chunks[0].owner)):
                 last = report
             assert last.totals.chunks_removed == len(chunks)
-            assert not (await one.stub.Lookup(tenant.lookup(TOKENS))).nodes
+            assert not (await one.stub.Lookup(tenant.lookup(TOKENS))).entries
 
 
 async def collected(stub: object) -> str:
@@ -98,7 +106,7 @@ async def collected(stub: object) -> str:
 async def test_a_login_without_rights_is_a_broken_catalog(tmp_path: Path, s3_server: MinioServer) -> None:
     async with (
         guarded_etcd(tmp_path, prefix="elsewhere/") as (endpoint, _),
-        running(guarded_settings(endpoint, tmp_path, s3_server)) as catalog,
+        running_catalog(guarded_settings(endpoint, tmp_path, s3_server)) as catalog,
     ):
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await catalog.stub.ListModels(pb.ListModelsRequest())

@@ -20,7 +20,7 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.service.settings import SettingsError, load
 from services.catalog.settings import CatalogSettings
-from tests.services.catalog.rig import hex_id, registration
+from tests.services.catalog.support.server import hex_id, registration
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer

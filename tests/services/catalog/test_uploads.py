@@ -11,7 +11,7 @@ import pytest
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.server import unix_ms
 from services.catalog.store import StoreDeniedError, Upload
-from tests.services.catalog.rig import Rig
+from tests.services.catalog.support.server import RunningCatalog
 from tests.services.catalog.test_collect_crash import HOUR_MS, OTHER_TOKENS, Bed, bed
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ async def test_a_store_that_hides_uploads_does_not_stop_a_collection(
         assert not items and (totals.uploads_aborted, totals.uploads_waiting) == (0, 0)
 
 
-async def test_a_page_of_the_listing_is_not_its_end(catalog: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_page_of_the_listing_is_not_its_end(catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch) -> None:
     """Markers as S3 has them: behind this key, and behind this upload of it."""
     begun = sorted((f"v1/key-{i // 2}", f"upload-{i}") for i in range(11))
 

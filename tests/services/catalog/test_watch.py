@@ -21,11 +21,11 @@ from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.errors import EtcdError
 from services.catalog.etcd.transaction import Delete, GetPrefix, Put
 from services.catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, WatchEvent, watch_prefix
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.support.fault_proxy import FaultProxy
 
 if TYPE_CHECKING:
-    from tests.services.catalog.rig import Rig
+    from tests.services.catalog.support.server import RunningCatalog
 
 WITHIN_S = 20.0
 Act = Callable[[Any], Awaitable[None]]
@@ -152,7 +152,7 @@ async def test_a_server_that_never_creates_the_watch_is_given_up_in_time() -> No
     assert [type(e) for e in events] == [Snapshot, Lost]
 
 
-async def test_a_real_watch_over_cut_connections_and_compaction(catalog: Rig) -> None:
+async def test_a_real_watch_over_cut_connections_and_compaction(catalog: RunningCatalog) -> None:
     """What happens while the connection is away is caught up; where history is gone, the snapshot holds it."""
     prefix = catalog.keys.prefix.encode() + b"x/"
     host, _, port = catalog.etcd.endpoint.rpartition(":")

@@ -8,8 +8,6 @@ from typing import Any
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import ServiceError
-from services.catalog.collect.collector import Collector
-from services.catalog.collect.run import Limits
 from services.catalog.etcd.transaction import Put
 from services.catalog.facts.keys import Keys
 from services.catalog.facts.models import Models
@@ -18,9 +16,11 @@ from services.catalog.facts.publish import Publisher
 from services.catalog.facts.retentions import Keeping, Retentions
 from services.catalog.facts.uses import Uses
 from services.catalog.facts.values import pack, unpack
+from services.catalog.gc.collector import Collector
+from services.catalog.gc.run import Limits
 from tests.services.catalog.memory import Cluster, Hook, MemoryEtcd, MemoryStore, quiet
 from tests.services.catalog.real_chunks import RealTenant
-from tests.services.catalog.rig import model
+from tests.services.catalog.support.server import model
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 FINGERPRINT = "ab" * 32

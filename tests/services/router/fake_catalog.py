@@ -31,7 +31,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self._transport = transport
         self.names: dict[str, list[pb.Model]] = {"m": [model()]}
         self.endpoints: dict[str, pb.Endpoint] = {}
-        self.chunks: dict[str, pb.Node] = {}
+        self.chunks: dict[str, pb.ChunkEntry] = {}
         self.lookups: list[pb.LookupRequest] = []
         self.lookup_gate = asyncio.Event()
         """Look-ups wait for it; set = answered at once."""
@@ -74,7 +74,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         for node in chunks_after(known, tokens, request.start):
             if node.hash not in self.chunks:
                 break
-            answer.nodes.append(self.chunks[node.hash])
+            answer.entries.append(self.chunks[node.hash])
             known, end = node.hash, node.end
         for tail in reversed(tails_after(known, tokens[end - request.start :], end)):
             if tail.hash in self.chunks:
@@ -104,7 +104,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             self.revision += 1
             self._moved.notify_all()
 
-    def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[pb.Node]:
+    def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[pb.ChunkEntry]:
         """Facts for every full chunk of `tokens`, and their longest tail, durable (and on `node`'s disk)."""
         base = root(FINGERPRINT, salt)
         links = list(chunks_after(base, tokens))
@@ -121,8 +121,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                 receipts=[receipt],
                 tail=link.is_tail,
             )
-            replica = pb.Replica(node=node, group=GROUP.name, state=pb.ReplicaState.REPLICA_STATE_READY)
-            self.chunks[link.hash] = pb.Node(chunk=chunk, replicas=[replica] if node else [])
+            replica = pb.Replica(volume_id=node, group=GROUP.name, state=pb.ReplicaState.REPLICA_STATE_READY)
+            self.chunks[link.hash] = pb.ChunkEntry(chunk=chunk, replicas=[replica] if node else [])
             made.append(self.chunks[link.hash])
         return made
 

@@ -162,7 +162,7 @@ class ScriptedWorker:
     def endpoint(self) -> catalog_pb2.Endpoint:
         return catalog_pb2.Endpoint(
             worker=self.name, epoch=self.epoch, address=self.address, family="ipv4", models=[FINGERPRINT],
-            node=self.beat.node,
+            volume_id=self.beat.node,
         )  # fmt: skip
 
     async def start(self) -> None:

@@ -400,7 +400,7 @@ async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_f
 async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_other() -> None:
     async with by_hand() as (worker, address), running(pool_no_coverage="direct", **CALM) as rig:
         endpoint = catalog_pb2.Endpoint(
-            worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], node="n9"
+            worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
         await rig.catalog.put(endpoint)
         await eventually(lambda: bool(rig.router.endpoints.endpoints), "listed")

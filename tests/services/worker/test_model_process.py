@@ -21,7 +21,7 @@ PROMPT = [3 + (position * 7919) % 200 for position in range(700)]
 
 
 async def generate(
-    worker: Process, name: str, tokens: list[int], nodes: list[catalog_pb2.Node] | None = None
+    worker: Process, name: str, tokens: list[int], nodes: list[catalog_pb2.ChunkEntry] | None = None
 ) -> tuple[list[int], worker_pb2.Result]:
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call]
@@ -34,9 +34,9 @@ async def generate(
         return drawn, event.result
 
 
-async def durable(catalog: Process, fingerprint: str, tokens: list[int], end: int) -> list[catalog_pb2.Node]:
+async def durable(catalog: Process, fingerprint: str, tokens: list[int], end: int) -> list[catalog_pb2.ChunkEntry]:
     """The chain up to `end`, once the catalog has all of it."""
-    nodes: list[catalog_pb2.Node] = []
+    nodes: list[catalog_pb2.ChunkEntry] = []
     async with grpc.aio.insecure_channel(catalog.target) as channel:
         stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call]
         lookup = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=SALT, tokens=tokens)
@@ -44,7 +44,7 @@ async def durable(catalog: Process, fingerprint: str, tokens: list[int], end: in
             async with asyncio.timeout(20):
                 while not nodes or nodes[-1].chunk.end != end:
                     found = await stub.Lookup(lookup, timeout=5)
-                    nodes = [*found.nodes, *([found.tail] if found.HasField("tail") else [])]
+                    nodes = [*found.entries, *([found.tail] if found.HasField("tail") else [])]
                     await asyncio.sleep(0.05)
         except TimeoutError:
             raise AssertionError(f"chunks end at {[node.chunk.end for node in nodes]}, not at {end}") from None

@@ -104,7 +104,7 @@ class Model(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., chat_template_hash: _Optional[str] = ..., vocab_size: _Optional[int] = ...) -> None: ...
 
 class Endpoint(_message.Message):
-    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "node")
+    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -112,7 +112,7 @@ class Endpoint(_message.Message):
     FAMILY_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_PAGES_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     address: str
@@ -120,8 +120,8 @@ class Endpoint(_message.Message):
     family: str
     models: _containers.RepeatedScalarFieldContainer[str]
     capacity_pages: int
-    node: str
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
+    volume_id: str
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("endpoint", "models", "names", "epoch")
@@ -280,16 +280,16 @@ class Receipt(_message.Message):
     def __init__(self, group: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., etag: _Optional[str] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...
 
 class Replica(_message.Message):
-    __slots__ = ("node", "group", "state", "content_id")
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("volume_id", "group", "state", "content_id")
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
-    node: str
+    volume_id: str
     group: str
     state: ReplicaState
     content_id: str
-    def __init__(self, node: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[ReplicaState, str]] = ..., content_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, volume_id: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[ReplicaState, str]] = ..., content_id: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
     __slots__ = ("hash", "parent", "start", "end", "tokens_sha256", "owner", "receipts", "created_ms", "tail")
@@ -313,7 +313,7 @@ class Chunk(_message.Message):
     tail: bool
     def __init__(self, hash: _Optional[str] = ..., parent: _Optional[str] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tokens_sha256: _Optional[str] = ..., owner: _Optional[str] = ..., receipts: _Optional[_Iterable[_Union[Receipt, _Mapping]]] = ..., created_ms: _Optional[int] = ..., tail: _Optional[bool] = ...) -> None: ...
 
-class Node(_message.Message):
+class ChunkEntry(_message.Message):
     __slots__ = ("chunk", "replicas")
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -322,24 +322,24 @@ class Node(_message.Message):
     def __init__(self, chunk: _Optional[_Union[Chunk, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ...) -> None: ...
 
 class LookupResponse(_message.Message):
-    __slots__ = ("nodes", "tail", "revision")
-    NODES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("entries", "tail", "revision")
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
-    nodes: _containers.RepeatedCompositeFieldContainer[Node]
-    tail: Node
+    entries: _containers.RepeatedCompositeFieldContainer[ChunkEntry]
+    tail: ChunkEntry
     revision: int
-    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., tail: _Optional[_Union[Node, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, entries: _Optional[_Iterable[_Union[ChunkEntry, _Mapping]]] = ..., tail: _Optional[_Union[ChunkEntry, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("fingerprint", "chunks", "node")
+    __slots__ = ("fingerprint", "chunks", "volume_id")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     chunks: _containers.RepeatedCompositeFieldContainer[Chunk]
-    node: str
-    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ..., node: _Optional[str] = ...) -> None: ...
+    volume_id: str
+    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ..., volume_id: _Optional[str] = ...) -> None: ...
 
 class Published(_message.Message):
     __slots__ = ("hash", "created", "receipts")
@@ -392,20 +392,20 @@ class ChunkId(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
 
 class Demand(_message.Message):
-    __slots__ = ("fingerprint", "hash", "node", "priority", "requester", "chunk")
+    __slots__ = ("fingerprint", "hash", "volume_id", "priority", "requester", "chunk")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     hash: str
-    node: str
+    volume_id: str
     priority: int
     requester: str
     chunk: Chunk
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., node: _Optional[str] = ..., priority: _Optional[int] = ..., requester: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., volume_id: _Optional[str] = ..., priority: _Optional[int] = ..., requester: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ...) -> None: ...
 
 class SetDemandsRequest(_message.Message):
     __slots__ = ("demands", "ttl_ms")
@@ -426,14 +426,14 @@ class SetDemandsResponse(_message.Message):
     def __init__(self, ttl_ms: _Optional[int] = ..., unknown: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class DemandId(_message.Message):
-    __slots__ = ("fingerprint", "hash", "node")
+    __slots__ = ("fingerprint", "hash", "volume_id")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     hash: str
-    node: str
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., node: _Optional[str] = ...) -> None: ...
+    volume_id: str
+    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., volume_id: _Optional[str] = ...) -> None: ...
 
 class RemoveDemandsRequest(_message.Message):
     __slots__ = ("demands",)
@@ -450,14 +450,14 @@ class RemoveDemandsResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., removed: _Optional[int] = ...) -> None: ...
 
 class ListDemandsRequest(_message.Message):
-    __slots__ = ("node", "page_size", "page_token")
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("volume_id", "page_size", "page_token")
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    node: str
+    volume_id: str
     page_size: int
     page_token: str
-    def __init__(self, node: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    def __init__(self, volume_id: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListDemandsResponse(_message.Message):
     __slots__ = ("demands", "next_page_token", "revision")
@@ -470,10 +470,10 @@ class ListDemandsResponse(_message.Message):
     def __init__(self, demands: _Optional[_Iterable[_Union[Demand, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class WatchDemandsRequest(_message.Message):
-    __slots__ = ("node",)
-    NODE_FIELD_NUMBER: _ClassVar[int]
-    node: str
-    def __init__(self, node: _Optional[str] = ...) -> None: ...
+    __slots__ = ("volume_id",)
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
+    volume_id: str
+    def __init__(self, volume_id: _Optional[str] = ...) -> None: ...
 
 class Removal(_message.Message):
     __slots__ = ("fingerprint", "owner", "hash")
@@ -496,12 +496,12 @@ class DemandMap(_message.Message):
     def __init__(self, demands: _Optional[_Iterable[_Union[Demand, _Mapping]]] = ..., removals: _Optional[_Iterable[_Union[Removal, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class ConfirmRemovalsRequest(_message.Message):
-    __slots__ = ("node", "chunks")
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("volume_id", "chunks")
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    node: str
+    volume_id: str
     chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    def __init__(self, node: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
+    def __init__(self, volume_id: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
 
 class ConfirmRemovalsResponse(_message.Message):
     __slots__ = ("revision",)
@@ -668,22 +668,22 @@ class ListRetentionsResponse(_message.Message):
     def __init__(self, standard: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class Collected(_message.Message):
-    __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "node", "bytes")
+    __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "volume_id", "bytes")
     REASON_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     reason: CollectReason
     fingerprint: str
     hash: str
     owner: str
     key: str
-    node: str
+    volume_id: str
     bytes: int
-    def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., node: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., volume_id: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class CollectTotals(_message.Message):
     __slots__ = ("chunks_examined", "chunks_removed", "bytes_condemned", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign", "uploads_aborted", "uploads_waiting")
@@ -748,22 +748,22 @@ class PurgeRequest(_message.Message):
     def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., include_pinned: _Optional[bool] = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "pinned", "nodes", "revision")
+    __slots__ = ("phase", "collected", "totals", "done", "pinned", "volume_ids", "revision")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
-    NODES_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_IDS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     pinned: int
-    nodes: _containers.RepeatedScalarFieldContainer[str]
+    volume_ids: _containers.RepeatedScalarFieldContainer[str]
     revision: int
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., volume_ids: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "dry_run")

@@ -42,8 +42,8 @@ class Offer(_message.Message):
     request: _common_pb2.GenerationRequest
     fingerprint: str
     candidate: _common_pb2.Candidate
-    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.Node]
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.Node, _Mapping]]] = ...) -> None: ...
+    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.ChunkEntry]
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.ChunkEntry, _Mapping]]] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")
@@ -251,9 +251,9 @@ class WorkerGenerateRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     fingerprint: str
-    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.Node]
+    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.ChunkEntry]
     attempt: int
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.Node, _Mapping]]] = ..., attempt: _Optional[int] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.ChunkEntry, _Mapping]]] = ..., attempt: _Optional[int] = ...) -> None: ...
 
 class WorkerGenerateResponse(_message.Message):
     __slots__ = ("accepted", "delta", "result")

@@ -12,7 +12,7 @@ import pytest
 
 from libs.chunks.object_store import Bucket
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from tests.services.catalog.rig import Rig, running, settings
+from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
 from tests.services.worker.kv_transfer.rig import Model
 
 if TYPE_CHECKING:
@@ -26,24 +26,28 @@ def bucket(s3_server: MinioServer) -> Bucket:
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: MinioServer) -> AsyncIterator[Rig]:
-    async with running(settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")) as rig:
+async def catalog(etcd_server: EtcdServer, s3_server: MinioServer) -> AsyncIterator[RunningCatalog]:
+    async with running_catalog(
+        catalog_settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")
+    ) as rig:
         yield rig
 
 
 @pytest.fixture
-async def model(catalog: Rig) -> Model:
+async def model(catalog: RunningCatalog) -> Model:
     """A registered model."""
     made = Model()
     await register(catalog, made)
     return made
 
 
-async def register(catalog: Rig, model: Model, node: str = "", worker: str = "w", address: str = "127.0.0.1:1") -> None:
+async def register(
+    catalog: RunningCatalog, model: Model, node: str = "", worker: str = "w", address: str = "127.0.0.1:1"
+) -> None:
     """`node`: a chunk directory that counts as claimed."""
     await catalog.stub.Register(
         pb.RegisterRequest(
-            endpoint=pb.Endpoint(worker=worker, address=address, family="ipv4", node=node),
+            endpoint=pb.Endpoint(worker=worker, address=address, family="ipv4", volume_id=node),
             models=[model.proto()],
             names=["m"],
         ),

@@ -24,7 +24,7 @@ from libs.chunks import directory_files, local, object_store
 from libs.chunks.object_store import Bucket
 from services.worker.checkpoint import facts
 from services.worker.placement import promoter
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import Model, draw_tokens, worker
 
 TOKENS = draw_tokens(2 * 256 + 48, seed=71)

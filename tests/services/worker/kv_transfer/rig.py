@@ -215,7 +215,7 @@ class Bench:
         reply = await self.stub.Lookup(
             pb.LookupRequest(fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens), timeout=5
         )
-        return [to_node(node) for node in [*reply.nodes, *([reply.tail] if reply.HasField("tail") else [])]]
+        return [to_node(node) for node in [*reply.entries, *([reply.tail] if reply.HasField("tail") else [])]]
 
     def plan(self, nodes: Sequence[Node], tokens: Sequence[int]) -> RestorePlan:
         """Brings all the nodes' boundary needs, and nothing else, into fresh pages."""
@@ -243,7 +243,7 @@ class Bench:
         return outcome, landed
 
 
-def to_node(node: pb.Node) -> Node:
+def to_node(node: pb.ChunkEntry) -> Node:
     chunk = node.chunk
     return Node(
         Chunk(
@@ -257,7 +257,7 @@ def to_node(node: pb.Node) -> Node:
             chunk.created_ms,
             chunk.tail,
         ),
-        tuple(Replica(r.node, r.group, ReplicaState(r.state), r.content_id) for r in node.replicas),
+        tuple(Replica(r.volume_id, r.group, ReplicaState(r.state), r.content_id) for r in node.replicas),
     )
 
 
@@ -337,7 +337,7 @@ def introduce(bench: Bench, node: str, address: str, epoch: int = 7) -> None:
     """Tells a worker who claims a directory, in the endpoint map's place."""
     bench.storage._tasks[0].cancel()
     bench.storage.book.learn(
-        pb.EndpointMap(endpoints=[pb.Endpoint(worker="peer", epoch=epoch, address=address, node=node)])
+        pb.EndpointMap(endpoints=[pb.Endpoint(worker="peer", epoch=epoch, address=address, volume_id=node)])
     )
 
 

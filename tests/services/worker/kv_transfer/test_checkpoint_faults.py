@@ -12,7 +12,7 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.transaction import Delete
 from services.worker.checkpoint.settings import CheckpointSettings
 from services.worker.storage import StorageError
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import Model, at, draw_tokens, worker
 from tests.support.fault_proxy import FaultProxy
@@ -213,7 +213,7 @@ async def test_replica_facts_follow_the_directory(catalog, model, bucket, tmp_pa
                     pb.ReplicaUpdate(
                         fingerprint=model.fingerprint,
                         hash=what.hash,
-                        replica=pb.Replica(node=node, group=group.name, state=pb.REPLICA_STATE_REMOVED),
+                        replica=pb.Replica(volume_id=node, group=group.name, state=pb.REPLICA_STATE_REMOVED),
                     )
                     for group in model.layout.groups
                 ]

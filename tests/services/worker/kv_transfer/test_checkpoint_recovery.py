@@ -15,7 +15,7 @@ from libs.chunks.object_store import ObjectStore
 from libs.continuation.chain import root
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.ownership import Ownership
+from services.catalog.gc.ownership import BucketOwnership
 from services.worker.checkpoint.capture import Capturer
 from services.worker.checkpoint.mover import Mover
 from services.worker.checkpoint.settings import CheckpointSettings
@@ -25,7 +25,7 @@ from services.worker.pages.pool import PagePool
 from services.worker.pages.route import Continuation
 from services.worker.pages.sizing import GroupSpec, PageSizes
 from services.worker.runtime.kv import KVStore
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import LAYOUT, OWNER, PAGE, Bench, draw_tokens, worker
 from tests.services.worker.pool_device import key
 
@@ -164,7 +164,7 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
         await lose_objects(catalog, await server.bench.lookup(CHAT[:1_000]))
         if repair:
             # The bucket is shared with other tests, so this catalog cannot claim it.
-            monkeypatch.setattr(Ownership, "proven", AsyncMock(return_value=True))
+            monkeypatch.setattr(BucketOwnership, "is_verified", AsyncMock(return_value=True))
             async for _ in catalog.stub.Repair(pb.RepairRequest(fingerprint=model.fingerprint)):
                 pass
             assert not await server.bench.lookup(CHAT)

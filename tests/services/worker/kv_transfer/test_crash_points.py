@@ -76,7 +76,7 @@ async def facts_have_bytes(catalog, model, store: ObjectStore, folder: Path) -> 
                 open_by_key(bytearray(store.get(key, receipt.size, within=10).data), key).release()
                 receipts += 1
             for replica in listed.replicas:
-                if replica.node == local.node and replica.state == pb.REPLICA_STATE_READY:
+                if replica.volume_id == local.node and replica.state == pb.REPLICA_STATE_READY:
                     chunk = listed.chunk
                     keys = local.find(model.fingerprint, chunk.owner, chunk.hash, replica.group)
                     assert replica.content_id in {key.content_id for key in keys}
@@ -110,7 +110,7 @@ async def test_killed_there(catalog, model, bucket, tmp_path, forker, what, call
         if what == "promote":
             assert await played(forker, **{**job, "what": "publish", "folder": str(tmp_path / "origin")}) == "exit 0"
             await register(catalog, model, node=node, worker="w2")
-            demands = [pb.Demand(fingerprint=model.fingerprint, hash=name, node=node) for name in names]
+            demands = [pb.Demand(fingerprint=model.fingerprint, hash=name, volume_id=node) for name in names]
             await catalog.stub.SetDemands(pb.SetDemandsRequest(demands=demands), timeout=5)
             job["objects"] = whole
         else:

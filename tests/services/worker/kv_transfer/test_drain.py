@@ -6,7 +6,7 @@ import pytest
 
 from services.worker.checkpoint.settings import CheckpointSettings
 from services.worker.handlers import RestoreEnd
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import FULL, PagesOf, at, draw_tokens, same, worker
 from tests.support.fault_proxy import FaultProxy
 

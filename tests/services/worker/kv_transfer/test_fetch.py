@@ -19,7 +19,7 @@ from services.worker.restore.needs import ObjectNeed
 from services.worker.restore.settings import RestoreCounts, RestoreSettings
 from services.worker.restore.sources import Fetch, Localized, Sources, Tiers
 from tests.libs.chunks.samples import sample
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 
 ENCODED, WANTED = sample(1)
 GOOD = ENCODED.to_bytes()

@@ -13,7 +13,7 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.protocol import Tier
 from services.worker.handlers import RestoreEnd
 from services.worker.placement.settings import PromoterSettings
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import at, draw_tokens, worker
 from tests.support.fault_proxy import Direction, FaultProxy
@@ -37,7 +37,7 @@ async def demand(bench, nodes, priority: int = 0) -> None:
         pb.SetDemandsRequest(
             demands=[
                 pb.Demand(
-                    fingerprint=bench.model.fingerprint, hash=node.chunk.hash, node=bench.storage.local.node,
+                    fingerprint=bench.model.fingerprint, hash=node.chunk.hash, volume_id=bench.storage.local.node,
                     priority=priority, requester="test",
                 )
                 for node in nodes
@@ -48,7 +48,7 @@ async def demand(bench, nodes, priority: int = 0) -> None:
 
 
 async def demands(bench) -> list[str]:
-    found = await bench.stub.ListDemands(pb.ListDemandsRequest(node=bench.storage.local.node), timeout=5)
+    found = await bench.stub.ListDemands(pb.ListDemandsRequest(volume_id=bench.storage.local.node), timeout=5)
     return [one.hash for one in found.demands]
 
 

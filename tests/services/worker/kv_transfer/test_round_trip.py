@@ -6,7 +6,7 @@ import pytest
 
 from libs.controller.protocol import Tier
 from services.worker.handlers import RestoreEnd
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import FULL, WINDOWED, PagesOf, draw_tokens, same, worker
 
 

@@ -16,7 +16,7 @@ from libs.controller.catalog_facts import Replica, ReplicaState
 from libs.controller.protocol import PrefillCost, Tier
 from services.worker.handlers import RestoreEnd
 from services.worker.restore.settings import RestoreSettings
-from tests.services.catalog.rig import until
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import PagesOf, at, draw_tokens, introduce, same, serving, worker
 from tests.support.fault_proxy import Direction, FaultProxy

@@ -6,9 +6,6 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.marking import Fact, Marked
-from services.catalog.collect.objects import count
-from services.catalog.collect.run import Run, Step
 from services.catalog.etcd.errors import EtcdCompactedError
 from services.catalog.etcd.transaction import (
     MAX_OPERATIONS,
@@ -29,6 +26,9 @@ from services.catalog.facts.garbage import Condemned, pack_garbage, unpack_garba
 from services.catalog.facts.keys import last_part
 from services.catalog.facts.uses import day_of, unpack_use
 from services.catalog.facts.values import unpack
+from services.catalog.gc.marking import Fact, Marked
+from services.catalog.gc.objects import count
+from services.catalog.gc.run import Run, Step
 
 # Each chunk costs five comparisons beside the lock's; its operations depend on how many directories hold it.
 _PER_TRANSACTION = 15

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.lock import Held
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Comparison, Get, Operation, Outcome
 from services.catalog.facts.errors import CollectionLostError
 from services.catalog.facts.keys import Keys
+from services.catalog.gc.lock import Held
 from services.catalog.store import ObjectStore
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.run import Run, Step
 from services.catalog.etcd.transaction import Delete, Get, KeyValue
 from services.catalog.facts.decisions import day_text, object_key
 from services.catalog.facts.uses import day_of
+from services.catalog.gc.run import Run, Step
 from services.catalog.parallel import gather
 from services.catalog.store import Listed
 

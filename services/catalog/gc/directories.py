@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.run import Run, Step
 from services.catalog.etcd.transaction import MAX_OPERATIONS, Delete, Operation, Put, Unchanged
 from services.catalog.facts.keys import last_part
 from services.catalog.facts.uses import day_of
 from services.catalog.facts.values import pack_number, unpack_number
+from services.catalog.gc.run import Run, Step
 
 _MARGIN = 2
 
@@ -79,7 +79,7 @@ def _count(run: Run, node: str, replicas: list[bytes]) -> None:
     for key in replicas:
         _, fingerprint, hash, _ = run.keys.relative(key)
         run.fresh.append(
-            pb.Collected(reason=pb.COLLECT_REASON_UNCLAIMED, fingerprint=fingerprint, hash=hash, node=node)
+            pb.Collected(reason=pb.COLLECT_REASON_UNCLAIMED, fingerprint=fingerprint, hash=hash, volume_id=node)
         )
 
 

@@ -9,19 +9,19 @@ from contextlib import AsyncExitStack
 from libs.continuation.keys import KEY_VERSION, parse_key
 from libs.continuation.tenancy import OWNER_BYTES
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect import decisions, directories, losses, orphans, uploads
-from services.catalog.collect.facts import Removal, models, snapshot
-from services.catalog.collect.lock import LEASE_S, holding
-from services.catalog.collect.marking import Fact, Marked, Rule, by_loss, by_owner, by_retention, mark
-from services.catalog.collect.objects import delete_due
-from services.catalog.collect.ownership import Ownership
-from services.catalog.collect.run import Limits, Reached, Run, Step, unobserved
-from services.catalog.collect.tails import superseded
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.facts.errors import BucketNotProvenError
 from services.catalog.facts.keys import Keys, check_hex
 from services.catalog.facts.retentions import Retentions
 from services.catalog.facts.uses import day_of
+from services.catalog.gc import decisions, directories, losses, orphans, uploads
+from services.catalog.gc.facts import Removal, models, snapshot
+from services.catalog.gc.lock import LEASE_S, holding
+from services.catalog.gc.marking import Fact, Marked, Rule, by_loss, by_owner, by_retention, mark
+from services.catalog.gc.objects import delete_due
+from services.catalog.gc.ownership import BucketOwnership
+from services.catalog.gc.run import Limits, Reached, Run, Step, unobserved
+from services.catalog.gc.tails import superseded
 from services.catalog.store import ObjectStore
 
 # A publication under way may add chunks behind a purge's back; each pass takes what the last one missed.
@@ -55,7 +55,7 @@ class Collector:
         self._etcd, self._keys, self._store, self._retentions, self._limits = etcd, keys, store, retentions, limits
         self._claimed, self._now_ms, self._holder, self._lease_s = claimed, now_ms, holder, lease_s
         self._reached = reached
-        self.ownership = Ownership(etcd, keys, store)
+        self.ownership = BucketOwnership(etcd, keys, store)
 
     async def collect(self, dry: bool) -> AsyncGenerator[pb.CollectGarbageResponse]:
         """Progress, the last message `done`. Raises CollectionRunningError, CollectionLostError."""
@@ -101,7 +101,7 @@ class Collector:
                 if run.totals.chunks_removed == before:
                     break
             last = _purged(run)
-            last.done, last.pinned, last.nodes[:] = True, pinned, sorted(told)
+            last.done, last.pinned, last.volume_ids[:] = True, pinned, sorted(told)
             last.revision = (await self._etcd.read([])).revision
         yield last
 
@@ -137,7 +137,7 @@ class Collector:
         yield last
 
     async def _prove(self) -> None:
-        if not await self.ownership.proven():
+        if not await self.ownership.is_verified():
             raise BucketNotProvenError(self._store.target.bucket)
 
     async def _begin(self, stack: AsyncExitStack, dry: bool) -> Run:

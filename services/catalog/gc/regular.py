@@ -15,10 +15,10 @@ from typing import Protocol
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
-from services.catalog.collect.collector import Collector
-from services.catalog.collect.ownership import OF_ANOTHER
 from services.catalog.etcd.errors import EtcdError
 from services.catalog.facts.errors import CollectionRunningError
+from services.catalog.gc.collector import Collector
+from services.catalog.gc.ownership import OF_ANOTHER
 from services.catalog.store import StoreError
 
 log = get_logger(__name__)

@@ -13,10 +13,10 @@ from dataclasses import replace
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.run import Run, Step
 from services.catalog.etcd.transaction import Delete, Get, KeyValue, Operation, Put, Unchanged
 from services.catalog.facts.garbage import Condemned, pack_garbage, unpack_garbage, without
 from services.catalog.facts.values import unpack
+from services.catalog.gc.run import Run, Step
 from services.catalog.parallel import gather
 
 Wanted = Callable[[str], bool]

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.run import Run
 from services.catalog.facts.values import unpack
+from services.catalog.gc.run import Run
 from services.catalog.parallel import gather
 
 _AT_ONCE = 256

@@ -15,8 +15,8 @@ from libs.continuation.errors import IdentityError
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.logs import get_logger
-from services.catalog.collect.orphans import CHUNKS
-from services.catalog.collect.run import Run, Step
+from services.catalog.gc.orphans import CHUNKS
+from services.catalog.gc.run import Run, Step
 from services.catalog.store import StoreDeniedError, Upload
 
 log = get_logger(__name__)

@@ -16,10 +16,10 @@ from libs.continuation.errors import IdentityError
 from libs.continuation.layout import parse_group_name
 from libs.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, object_format
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.marking import Fact, tails_in_question
-from services.catalog.collect.run import Run
 from services.catalog.etcd.transaction import Get
 from services.catalog.facts.values import unpack
+from services.catalog.gc.marking import Fact, tails_in_question
+from services.catalog.gc.run import Run
 from services.catalog.parallel import gather
 
 _AT_ONCE = 50

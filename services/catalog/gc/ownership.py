@@ -24,7 +24,7 @@ MARK = "segue-owner"
 OF_ANOTHER = "the bucket is another etcd's: objects without facts are left alone; `segue cache rebuild` adopts it"
 
 
-class Ownership:
+class BucketOwnership:
     """Of the catalog's bucket. Its methods raise EtcdError, StoreError."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, store: ObjectStore) -> None:
@@ -44,7 +44,7 @@ class Ownership:
             mark = await self._store.read(MARK)
         return mark == stored
 
-    async def proven(self) -> bool:
+    async def is_verified(self) -> bool:
         """Whether the bucket bears this etcd's mark now. One without a mark proves nothing: it may be the wrong one."""
         stored = await self._stored()
         return stored is not None and stored == await self._store.read(MARK)

@@ -11,11 +11,11 @@ from collections.abc import AsyncIterator, Sequence
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.collect.objects import count
-from services.catalog.collect.run import Run, Step
 from services.catalog.etcd.transaction import Get, KeyValue, Put, Unchanged
 from services.catalog.facts.garbage import Condemned, pack_garbage, unpack_garbage
 from services.catalog.facts.values import unpack
+from services.catalog.gc.objects import count
+from services.catalog.gc.run import Run, Step
 from services.catalog.store import Listed
 
 CHUNKS = f"{KEY_VERSION}/"

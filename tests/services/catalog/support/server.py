@@ -160,7 +160,7 @@ class Bucket:
 
 
 @dataclass
-class Rig:
+class RunningCatalog:
     """A running catalog, reached over a real socket."""
 
     stub: Any
@@ -182,7 +182,7 @@ class Rig:
         return self.registry.get_sample_value(name, labels) or 0.0
 
 
-def settings(etcd: str, s3: MinioServer, prefix: str, **changes: Any) -> CatalogSettings:
+def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **changes: Any) -> CatalogSettings:
     facts: dict[str, Any] = {
         "etcd_endpoint": etcd,
         "etcd_prefix": prefix,
@@ -195,7 +195,9 @@ def settings(etcd: str, s3: MinioServer, prefix: str, **changes: Any) -> Catalog
 
 
 @asynccontextmanager
-async def running(wanted: CatalogSettings, now_ms: Callable[[], int] = unix_ms) -> AsyncIterator[Rig]:
+async def running_catalog(
+    wanted: CatalogSettings, now_ms: Callable[[], int] = unix_ms
+) -> AsyncIterator[RunningCatalog]:
     registry = CollectorRegistry()
     catalog = assemble(wanted, CatalogMetrics(registry), now_ms=now_ms)
     server = GrpcServer("127.0.0.1:0", Transport())
@@ -204,7 +206,7 @@ async def running(wanted: CatalogSettings, now_ms: Callable[[], int] = unix_ms) 
     following = {asyncio.create_task(catalog.endpoints.run()), asyncio.create_task(catalog.demands.run())}
     channel = open_channel(server.target, Transport())
     try:
-        yield Rig(
+        yield RunningCatalog(
             catalog_pb2_grpc.CatalogStub(channel),
             registry,
             catalog.etcd,
