@@ -25,10 +25,10 @@ class RequestCounters:
     request_memory_bytes: int = field(
         default=0, metadata={"help": "Memory reserved by requests in flight", "kind": "gauge"}
     )
-    memo_hits: int = field(default=0, metadata={"help": "Chat prompts that began with a remembered turn"})
-    memo_misses: int = field(default=0, metadata={"help": "Chat prompts with an answer in them that did not"})
-    memo_spliced_tokens: int = field(default=0, metadata={"help": "Prompt tokens taken from the turn memo"})
-    memo_bytes: int = field(default=0, metadata={"help": "Bytes held by the turn memo", "kind": "gauge"})
+    token_cache_hits: int = field(default=0, metadata={"help": "Chat prompts that began with a remembered turn"})
+    token_cache_misses: int = field(default=0, metadata={"help": "Chat prompts with an answer in them that did not"})
+    token_cache_spliced_tokens: int = field(default=0, metadata={"help": "Prompt tokens taken from the turn memo"})
+    token_cache_bytes: int = field(default=0, metadata={"help": "Bytes held by the turn memo", "kind": "gauge"})
 
 
 class RequestMetrics:

@@ -16,19 +16,19 @@ from libs.service.errors import StartError
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from libs.tunnel import Registry
-from services.ingress.api import Api
-from services.ingress.app import build_app
-from services.ingress.http_server import HttpServer
+from services.ingress.http.endpoint import Api
+from services.ingress.http.server import HttpServer
 from services.ingress.limits import MemoryBudget, pin_mmap_threshold
-from services.ingress.memo import TurnMemo
 from services.ingress.metrics import RequestMetrics
-from services.ingress.model_directory import ModelDirectory
-from services.ingress.model_files import ModelFilesError
-from services.ingress.router_links import RouterLinks
+from services.ingress.openai.app import build_app
 from services.ingress.settings import IngressSettings, pairs
 from services.ingress.tenants import Tenants, read_keys
-from services.ingress.text_model import TextModel
-from services.ingress.upstream import Upstream
+from services.ingress.text.model_files import ModelFilesError
+from services.ingress.text.token_cache import TurnMemo
+from services.ingress.text.tokenizer import TextModel
+from services.ingress.upstream.model_directory import ModelDirectory
+from services.ingress.upstream.router_client import Upstream
+from services.ingress.upstream.router_tunnels import RouterLinks
 
 _SAY_GOODBYE_S = 1.0
 _LOOK_EVERY_S = 1.0
@@ -57,17 +57,17 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     tenants = _tenants(settings)
     texts = await _load_models(settings)
     registry = await service.enter(Registry())
-    links = RouterLinks(settings.routers, service.transport, registry, resolve_every_s=settings.resolve_every_s)
+    links = RouterLinks(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
     catalog = open_channel(settings.catalog, service.transport)
     service.on_close("catalog", lambda: catalog.close(None))
     directory = ModelDirectory(catalog, texts, settings.models_refresh_s)
-    upstream = Upstream(links, router_wait_s=settings.router_wait_s, router_losses=settings.router_losses)
-    memo = TurnMemo(int(settings.memo_bytes), settings.memo_tenants)
+    upstream = Upstream(links, router_wait_s=settings.router_wait_s, max_router_losses=settings.max_router_losses)
+    memo = TurnMemo(int(settings.token_cache_bytes), settings.token_cache_max_tenants)
     metrics = RequestMetrics(service.metrics.registry)
     api = Api(settings, directory, upstream, memo, tenants, metrics, MemoryBudget(int(settings.request_memory_bytes)))
     server = HttpServer(build_app(api), settings.listen, settings.max_requests)
     service.metrics.export("", metrics.counters)
-    service.metrics.export("links", links.counters)
+    service.metrics.export("router_tunnels", links.counters)
     service.metrics.export("upstream", upstream.counters)
     service.metrics.export("models", directory.counters)
     service.spawn(links.run(), "router links")
@@ -126,7 +126,7 @@ async def _watch_readiness(api: Api, links: RouterLinks, service: Service) -> No
         if why != told and api.why_not_ready != "stopping":
             told, api.why_not_ready = why, why or ""
             await service.set_ready(why)
-        api.metrics.counters.memo_bytes = api.memo.bytes
+        api.metrics.counters.token_cache_bytes = api.memo.bytes
         api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
         try:
             async with asyncio.timeout(_LOOK_EVERY_S):

@@ -74,16 +74,16 @@ class IngressSettings(ServiceSettings):
         ge=1 << 20,
         description="Memory for the bodies and prompts of all requests in flight, in bytes; more are answered 429",
     )
-    client_stall_s: float = Field(
+    client_stall_timeout_s: float = Field(
         30.0,
         gt=0,
         le=3_600,
         description="Seconds a client may take no byte of its stream before its request is given up",
     )
-    memo_bytes: ByteSize = Field(
+    token_cache_bytes: ByteSize = Field(
         ByteSize(8 << 20), ge=0, description="Turn memo of each tenant and model, in bytes (4 a token); 0: none"
     )
-    memo_tenants: int = Field(
+    token_cache_max_tenants: int = Field(
         256, ge=1, description="Tenant-model pairs with a turn memo; the least recently used goes first"
     )
     models_refresh_s: float = Field(
@@ -92,13 +92,11 @@ class IngressSettings(ServiceSettings):
     catalog_wait_s: float = Field(
         60.0, gt=0, description="Seconds the catalog may stay away at the start before that is an error"
     )
-    resolve_every_s: float = Field(
-        5.0, gt=0, le=3_600, description="Seconds between two look-ups of the routers' names"
-    )
+    dns_refresh_s: float = Field(5.0, gt=0, le=3_600, description="Seconds between two look-ups of the routers' names")
     router_wait_s: float = Field(
         5.0, gt=0, le=600, description="Seconds a request waits for a router when none is connected"
     )
-    router_losses: int = Field(5, ge=0, le=100, description="Routers a request may lose before it fails")
+    max_router_losses: int = Field(5, ge=0, le=100, description="Routers a request may lose before it fails")
 
     @property
     def secret(self) -> bytes:

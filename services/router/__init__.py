@@ -1,1 +1,1 @@
-"""The router: a thin asyncio shell around `libs.controller`'s router machine; see README.md."""
+"""The router: a thin asyncio interpreter around `libs.controller`'s router machine; see README.md."""

@@ -1,4 +1,4 @@
-"""The shell's one clock: monotonic time in ms, as the pure machines take it.
+"""The interpreter's one clock: monotonic time in ms, as the pure machines take it.
 
 Not the event loop's: uvloop's is in whole ms and stands still for the length of one turn, which is a tenth of a short
 request's time to first token.

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 from libs.service.metrics import Metrics
 from libs.tunnel import Registry
+from services.router.catalog.model_resolver import ModelResolver
 from services.router.metrics import RouterMetrics, by_name
-from services.router.names import Names
 from services.router.pool_metrics import PoolCollector
 
 if TYPE_CHECKING:
     from services.router.server import Router
 
 
-def export(router: Router, names: Names, service: Metrics, metrics: RouterMetrics) -> None:
+def export(router: Router, names: ModelResolver, service: Metrics, metrics: RouterMetrics) -> None:
     """Registers everything."""
-    machine, observatory = router.shell.machine, router.observatory
+    machine, monitor = router.interpreter.machine, router.monitor
     service.registry.register(PoolCollector(router.workers.pool.status))
     service.export("attach", router.attach.counters)
     service.export("map", router.endpoints.counters)
@@ -37,8 +37,8 @@ def export(router: Router, names: Names, service: Metrics, metrics: RouterMetric
         ("phase",),
         lambda: [((phase.value,), count) for phase, count in machine.phases().items() if phase.value != "done"],
     )
-    metrics.gauge("workers", "Workers whose heartbeats are heard", lambda: len(observatory.fleet.views()))
-    metrics.gauge("resident_prefixes", "Prefix boundaries known to be resident", lambda: len(observatory.fleet.index))
+    metrics.gauge("workers", "Workers whose heartbeats are heard", lambda: len(monitor.fleet.views()))
+    metrics.gauge("resident_prefixes", "Prefix boundaries known to be resident", lambda: len(monitor.fleet.index))
     metrics.gauge("facts", "Chunk facts remembered", lambda: len(router.lookups.cache))
     metrics.gauge("decisions_kept", "Decisions in memory", lambda: len(router.decisions.newest))
     metrics.counts(
@@ -51,13 +51,13 @@ def export(router: Router, names: Names, service: Metrics, metrics: RouterMetric
         "worker_losses",
         "Worker processes that became unavailable, by how",
         ("loss",),
-        lambda: by_name(observatory.losses),
+        lambda: by_name(monitor.losses),
     )
     metrics.counts(
         "rejected_heartbeats",
         "Heartbeats and tunnel events that changed nothing, by reason",
         ("reason",),
-        lambda: [((reason.value,), count) for reason, count in observatory.registry.rejected.items()],
+        lambda: [((reason.value,), count) for reason, count in monitor.registry.rejected.items()],
     )
     metrics.counts(
         "wire",
@@ -65,7 +65,7 @@ def export(router: Router, names: Names, service: Metrics, metrics: RouterMetric
         ("peer", "reason"),
         lambda: [
             ((peer, reason), count)
-            for peer, counts in (("worker", observatory.codec.counts), ("ingress", router.attach.codec.counts))
+            for peer, counts in (("worker", monitor.codec.counts), ("ingress", router.attach.codec.counts))
             for reason, count in counts.items()
         ],
     )

@@ -22,11 +22,11 @@ from libs.controller.protocol import GenerationRequest
 from libs.controller.router_effects import PlanRequested
 from libs.controller.router_events import Obstacle, ObstacleKind, Plan, Planned, RouterEvent
 from libs.service.logs import get_logger
+from services.router.catalog.chunk_lookup import ChunkLookup
+from services.router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from services.router.clock import Spawn, now_ms
-from services.router.lookups import Lookups
 from services.router.metrics import RouterMetrics
-from services.router.names import CatalogAwayError, Names
-from services.router.spans import RequestSpans
+from services.router.tracing import RequestSpans
 from services.router.uncovered import Uncovered
 
 _BY_HAND_S = 2.0
@@ -49,8 +49,8 @@ class Planner:
 
     def __init__(
         self,
-        names: Names,
-        lookups: Lookups,
+        names: ModelResolver,
+        lookups: ChunkLookup,
         fleet: Fleet,
         feed: Callable[[RouterEvent], None],
         spawn: Spawn,
@@ -74,7 +74,7 @@ class Planner:
         self._spawn(self._answer(effect), "plan")
 
     async def explain(self, request: GenerationRequest) -> Explanation:
-        """The plan a request would get now. Raises CatalogAwayError, IdentityError."""
+        """The plan a request would get now. Raises ModelUnresolvedError, IdentityError."""
         models = await self._names.resolve(request.model)
         entries = [candidates.variant(model, request) for model in models]
         found = await asyncio.gather(
@@ -97,7 +97,7 @@ class Planner:
         request = effect.request
         try:
             models = await self._names.resolve(request.model)
-        except CatalogAwayError as error:
+        except ModelUnresolvedError as error:
             return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_AWAY, str(error)))
         if effect.fingerprint:
             models = self._pinned(models, effect.fingerprint)

@@ -9,11 +9,11 @@ import grpc
 from libs.contracts.segue.v1 import router_pb2
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
-from services.router.observatory import Observatory
 from services.router.pool_knobs import KnobError, changed, spelled
 from services.router.pool_views import shown
 from services.router.uncovered import Uncovered
 from services.router.worker_pool import WorkerPool
+from services.router.workers.monitor import WorkerMonitor
 
 log = get_logger(__name__)
 
@@ -39,9 +39,9 @@ class InvalidPolicyError(ServiceError):
 class PoolCalls:
     """See the module."""
 
-    def __init__(self, workers: WorkerPool, observatory: Observatory, uncovered: Uncovered) -> None:
+    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: Uncovered) -> None:
         self._pool = workers.pool
-        self._observatory = observatory
+        self._monitor = monitor
         self._uncovered = uncovered
 
     def get(self) -> router_pb2.GetPoolResponse:
@@ -64,7 +64,7 @@ class PoolCalls:
             )
         log.info("an operator changes an endpoint's use", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
-        self._observatory.withhold()
+        self._monitor.withhold()
         self._uncovered.changed()
         writers = self._pool.status().pool.writers
         routes = sum(one.bound for one in writers if one.worker == worker and address in ("", one.address))
@@ -92,6 +92,6 @@ class PoolCalls:
         if request.knobs:
             log.info("an operator changes the pool's policy", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
-            self._observatory.withhold()
+            self._monitor.withhold()
             self._uncovered.changed()
         return router_pb2.SetPoolPolicyResponse(policy=spelled(policy))

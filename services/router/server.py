@@ -27,28 +27,29 @@ from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from libs.tunnel import Registry, TunnelConfig
 from libs.tunnel.grpc_carrier import with_attach
-from services.router import exports, views
-from services.router.assignments import Assignments
-from services.router.attach import AttachServer
+from services.router import exports
+from services.router.api import views
+from services.router.api.attach import AttachServer
+from services.router.api.requests import Requests
+from services.router.api.servicer import RouterServicer
+from services.router.catalog.chunk_lookup import ChunkLookup
+from services.router.catalog.endpoint_map import EndpointMap
+from services.router.catalog.model_resolver import ModelResolver
 from services.router.clock import now_ms
 from services.router.decision_batches import DecisionBatches
 from services.router.decisions import Decisions
-from services.router.direct_calls import DirectCalls
-from services.router.endpoint_map import EndpointMap
-from services.router.lookups import Lookups
+from services.router.interpreter import Interpreter, Ports
 from services.router.metrics import RouterMetrics
-from services.router.names import Names
-from services.router.observatory import Observatory
 from services.router.planner import Planner
 from services.router.pool_calls import PoolCalls
 from services.router.readiness import Readiness
-from services.router.requests import Requests
-from services.router.servicer import RouterServicer
 from services.router.settings import RouterSettings
-from services.router.shell import Ports, Shell
-from services.router.spans import RequestSpans
+from services.router.tracing import RequestSpans
 from services.router.uncovered import Uncovered
 from services.router.worker_pool import WorkerPool
+from services.router.workers.assignments import Assignments
+from services.router.workers.direct_calls import DirectCalls
+from services.router.workers.monitor import WorkerMonitor
 
 SERVICE = "segue.v1.Router"
 
@@ -66,14 +67,14 @@ log = get_logger(__name__)
 class Router:
     """The running parts."""
 
-    shell: Shell
+    interpreter: Interpreter
     requests: Requests
     assignments: Assignments
-    observatory: Observatory
+    monitor: WorkerMonitor
     workers: WorkerPool
     attach: AttachServer
     endpoints: EndpointMap
-    lookups: Lookups
+    lookups: ChunkLookup
     uncovered: Uncovered
     direct: DirectCalls
     decisions: Decisions
@@ -91,14 +92,14 @@ class Router:
             self.servicer.draining = True
             self.attach.drain()
             # A machine that broke its contract ends nothing any more.
-            patience = 0.0 if self.shell.stopped else max(0.0, seconds - _HAND_BACK_S)
+            patience = 0.0 if self.interpreter.stopped else max(0.0, seconds - _HAND_BACK_S)
             if not await self.requests.at_rest(patience):
                 log.warning("handing back what still runs", requests=len(self.requests))
             self.attach.close()
             await self._close_pool(max(0.0, deadline - loop.time()))
             await self.batches.flush(min(_APPEND_S, max(0.0, deadline - loop.time())))
         finally:
-            self.shell.stop()
+            self.interpreter.stop()
 
     async def _close_pool(self, within_s: float) -> None:
         with suppress(TimeoutError):
@@ -120,14 +121,14 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     service.on_close("catalog", lambda: catalog.close(None))
 
     machine = RouterMachine(settings.router_knobs())
-    shell = Shell(machine, lambda error: service.stop("the router machine's contract is broken", error))
+    interpreter = Interpreter(machine, lambda error: service.stop("the router machine's contract is broken", error))
     fleet, codec, spans = Fleet(settings.policy_knobs()), TunnelCodec(), RequestSpans()
-    requests = Requests(shell.feed, spans, metrics)
-    observatory = Observatory(
+    requests = Requests(interpreter.feed, spans, metrics)
+    monitor = WorkerMonitor(
         settings.discovery_knobs(),
         fleet,
         codec,
-        shell.feed,
+        interpreter.feed,
         waiting=lambda: machine.waiting,
         awaited=lambda: machine.awaited,
         identify=lambda tunnel, epoch: workers.pool.identify(tunnel, epoch),
@@ -138,7 +139,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     workers = WorkerPool(
         service.transport,
         downstream,
-        observatory,
+        monitor,
         settings.pool_policy(),
         router_id=router_id,
         crashed=lambda error: service.stop("the tunnel pool's contract is broken", error),
@@ -147,16 +148,16 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     )
     await service.enter(workers.pool)
     direct = DirectCalls(service.transport, workers.addresses)
-    assignments = Assignments(codec, fleet, spans, shell.feed, workers.bind, direct, service.spawn, observatory.order)
+    assignments = Assignments(codec, fleet, spans, interpreter.feed, workers.bind, direct, service.spawn, monitor.order)
 
     batches = DecisionBatches(catalog, router_id, settings.decisions_queue, settings.decisions_interval_s)
     decisions = Decisions(settings.decisions_kept, metrics, batches)
 
     def look_again() -> None:
         """Whoever waits may have become possible."""
-        shell.feed(CapacityFreed(max(1, machine.waiting)))
+        interpreter.feed(CapacityFreed(max(1, machine.waiting)))
 
-    names = Names(
+    names = ModelResolver(
         catalog,
         settings.names_refresh_s,
         service.spawn,
@@ -164,13 +165,13 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     )
 
     def apply(endpoints: tuple[Endpoint, ...], revision: int) -> None:
-        observatory.listed(endpoints)
+        monitor.listed(endpoints)
         workers.observe(endpoints, revision)
         names.refresh()
         uncovered.changed()
 
     endpoints = EndpointMap(catalog, settings.catalog, apply)
-    lookups = Lookups(catalog, FactCache(settings.fact_knobs()), metrics, service.spawn)
+    lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), metrics, service.spawn)
     uncovered = Uncovered(
         lambda: workers.pool.policy,
         lambda: [one for one in endpoints.endpoints if one.address in workers.addresses(one.worker)],
@@ -178,7 +179,15 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
         live=lambda request_id: machine.phase(request_id) is not Phase.DONE,
     )
     planner = Planner(
-        names, lookups, fleet, shell.feed, service.spawn, spans, metrics, settings.lookup_budget_ms / 1_000, uncovered
+        names,
+        lookups,
+        fleet,
+        interpreter.feed,
+        service.spawn,
+        spans,
+        metrics,
+        settings.lookup_budget_ms / 1_000,
+        uncovered,
     )
 
     def offer(effect: SendOffer) -> None:
@@ -187,7 +196,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
             metrics.resumes.inc()
         assignments.offer(effect)
 
-    shell.ports = Ports(
+    interpreter.ports = Ports(
         plan=planner.plan,
         offer=offer,
         cancel=assignments.cancel,
@@ -199,14 +208,14 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     attach = AttachServer(upstream, requests, service.spawn, tunnel_config)
     servicer = RouterServicer(
         machine,
-        shell.feed,
+        interpreter.feed,
         requests,
         planner,
-        lambda: views.workers(observatory.registry, fleet, endpoints.endpoints, endpoints.revision),
-        PoolCalls(workers, observatory, uncovered),
+        lambda: views.workers(monitor.registry, fleet, endpoints.endpoints, endpoints.revision),
+        PoolCalls(workers, monitor, uncovered),
     )
     router = Router(
-        shell, requests, assignments, observatory, workers, attach, endpoints, lookups, uncovered, direct, decisions,
+        interpreter, requests, assignments, monitor, workers, attach, endpoints, lookups, uncovered, direct, decisions,
         batches, spans, servicer, upstream, downstream,
     )  # fmt: skip
     exports.export(router, names, service.metrics, metrics)
@@ -216,7 +225,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
     service.on_drain(router.drain)
     service.spawn(endpoints.run(), "endpoint map")
     service.spawn(names.run(), "served names")
-    service.spawn(observatory.run(), "silent workers")
+    service.spawn(monitor.run(), "silent workers")
     service.spawn(batches.run(), "decisions")
     await service.start()
     await endpoints.first(settings.catalog_wait_s)

@@ -1,7 +1,7 @@
 """Traffic to the workers runs on the tunnel pool (libs.pool): what is the router's about it.
 
 The endpoint map goes in, one cell for each model of a worker in its zone. Tunnels that come and go, and what their
-control routes say, go to the observatory. An assignment is bound to the process that the policy chose, over whichever
+control routes say, go to the monitor. An assignment is bound to the process that the policy chose, over whichever
 of its tunnels. A worker that this router must not offer to (an operator drains it, so that its tunnels take no new
 routes) is withheld from the policy; what runs there goes on.
 """
@@ -25,7 +25,7 @@ from libs.service.logs import get_logger
 from libs.service.transport import Transport
 from libs.tunnel import Carrier, Registry, Route, TunnelConfig
 from libs.tunnel.grpc_carrier import dial
-from services.router.observatory import Observatory
+from services.router.workers.monitor import WorkerMonitor
 
 SERVICE = "segue.v1.Worker"
 ROUTER_KEY = "segue-router"
@@ -44,7 +44,7 @@ class WorkerPool:
         self,
         transport: Transport,
         registry: Registry,
-        observatory: Observatory,
+        monitor: WorkerMonitor,
         policy: PoolPolicy,
         *,
         router_id: str,
@@ -53,11 +53,11 @@ class WorkerPool:
         config: TunnelConfig | None = None,
     ) -> None:
         self._transport = transport
-        self._observatory = observatory
+        self._monitor = monitor
         self._metadata = ((ROUTER_KEY, router_id),)
         hooks = Hooks(
             merge=merge_deltas,
-            on_control=observatory.control,
+            on_control=monitor.control,
             on_writer_up=self._up,
             on_writer_lost=self._lost,
             on_warning=self._warned,
@@ -100,7 +100,7 @@ class WorkerPool:
     def _up(self, writer: Writer) -> None:
         endpoint = writer.endpoint
         log.info("worker connected", worker=endpoint.worker, address=endpoint.address, writer=writer.writer)
-        self._observatory.up(writer.tunnel, endpoint.worker, endpoint.address, endpoint.incarnation)
+        self._monitor.up(writer.tunnel, endpoint.worker, endpoint.address, endpoint.incarnation)
 
     def _lost(self, writer: Writer, loss: Loss) -> None:
         say, what = (log.info, "tunnel retired") if loss.orderly else (log.warning, "worker disconnected")
@@ -111,13 +111,13 @@ class WorkerPool:
             reason=loss.closed.reason.label,
             detail=loss.closed.detail,
         )
-        self._observatory.lost(writer.tunnel, loss.orderly)
+        self._monitor.lost(writer.tunnel, loss.orderly)
 
     def _warned(self, warning: Warn) -> None:
         say = log.warning if warning.kind in _WARNINGS else log.info
         say("tunnel pool", notice=warning.kind.value, about=warning.about)
         # What the warning is about is happening just now.
-        asyncio.get_running_loop().call_soon(self._observatory.withhold)
+        asyncio.get_running_loop().call_soon(self._monitor.withhold)
 
 
 def pooled(endpoint: catalog_facts.Endpoint) -> Endpoint:

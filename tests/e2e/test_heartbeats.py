@@ -9,10 +9,10 @@ from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.discovery import DiscoveryEffect, Observed, Registry
 from libs.controller.protocol import Heartbeat
 from libs.controller.wire_fields import to_proto
-from tests.services.router.rig import eventually
-from tests.services.router.rig import running as router_running
-from tests.services.worker.rig import EPOCH
-from tests.services.worker.rig import running as worker_running
+from tests.services.router.harness import eventually
+from tests.services.router.harness import running as router_running
+from tests.services.worker.harness import EPOCH
+from tests.services.worker.harness import running as worker_running
 from tests.support.fault_proxy import FaultProxy
 
 LOSSES = 4
@@ -40,18 +40,18 @@ class Listener:
 async def test_heartbeats_come_once_through_the_loss_of_each_elected_tunnel() -> None:
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
-        async with FaultProxy(host, int(port)) as proxy, router_running(pool_flap_s=0) as rig:
-            listener = Listener(rig.router.observatory.registry)
+        async with FaultProxy(host, int(port)) as proxy, router_running(pool_flap_s=0) as harness:
+            listener = Listener(harness.router.monitor.registry)
             model = to_proto(worker.model)
             assert isinstance(model, catalog_pb2.Model)
-            rig.catalog.names["m"] = [model]
-            await rig.catalog.put(
+            harness.catalog.names["m"] = [model]
+            await harness.catalog.put(
                 catalog_pb2.Endpoint(
                     worker="w", epoch=EPOCH, address=proxy.address, family="ipv4", models=[worker.model.fingerprint]
                 )
             )
             for losses in range(LOSSES + 1):
-                await eventually(lambda: rig.metric("pool_writers", contour="active") == 2, "two tunnels")
+                await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
                 carried = len(listener.beats)
                 await eventually(lambda since=carried: len(listener.beats) >= since + 5, "heartbeats")  # type: ignore[misc]
                 assert len(listener.tunnels()) >= losses
@@ -61,12 +61,12 @@ async def test_heartbeats_come_once_through_the_loss_of_each_elected_tunnel() ->
             numbers = [heartbeat.sequence for _, heartbeat, _ in listener.beats]
             assert all(after > before for before, after in pairwise(numbers)), "one came twice, or late"
             assert all(counted for _, _, counted in listener.beats)
-            assert not rig.router.observatory.registry.rejected
+            assert not harness.router.monitor.registry.rejected
             # No tunnel that has lost its part comes back to it; what is first heard on a new one is everything.
             carriers = listener.tunnels()
             assert len(set(carriers)) == len(carriers) >= LOSSES
             for (before, _, _), (tunnel, heartbeat, _) in pairwise(listener.beats):
                 assert heartbeat.snapshot or tunnel == before
-            assert rig.metric("workers") == 1
+            assert harness.metric("workers") == 1
             for loss in ("process", "silence", "retired"):
-                assert rig.metric("worker_losses_total", loss=loss) == 0
+                assert harness.metric("worker_losses_total", loss=loss) == 0

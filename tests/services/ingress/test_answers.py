@@ -10,8 +10,8 @@ import pytest
 
 from libs.continuation.tenancy import salt
 from tests.services.ingress.fake_router import Exchange, answering
+from tests.services.ingress.harness import SECRET, events, running, text_of_events
 from tests.services.ingress.models import BOS, END, EOS, byte_level
-from tests.services.ingress.rig import SECRET, events, running, text_of_events
 
 TOKENIZER = byte_level()
 
@@ -221,7 +221,7 @@ async def test_the_next_turn_sends_the_generated_ids(folder: Path) -> None:
         assert second["segue"]["spliced_tokens"] == told["spliced_tokens"] == len(spliced)
         assert second["segue"]["prompt_token_ids"][: len(spliced)] == spliced
         assert list(rig.router.exchanges[1].submit.request.tokens) == told["tokens"]
-        assert rig.ingress.api.metrics.counters.memo_hits == 1  # tokenizing is not counted
+        assert rig.ingress.api.metrics.counters.token_cache_hits == 1  # tokenizing is not counted
         streamed = events((await rig.http.post("/v1/chat/completions", json=body | {"stream": True})).text)
         assert streamed[-1] == "[DONE]"
 
@@ -243,7 +243,7 @@ async def test_models_and_tokenize(folder: Path) -> None:
 
 
 async def test_names_come_and_go_with_the_catalog(folder: Path) -> None:
-    from tests.services.ingress.rig import eventually
+    from tests.services.ingress.harness import eventually
 
     async with running(folder, answering(HELLO)) as rig:
         rig.catalog.names = ["m", "unknown here"]
@@ -261,7 +261,7 @@ async def test_names_come_and_go_with_the_catalog(folder: Path) -> None:
 
 
 async def test_serving_goes_on_without_the_catalog(folder: Path) -> None:
-    from tests.services.ingress.rig import eventually
+    from tests.services.ingress.harness import eventually
 
     async with running(folder, answering(HELLO)) as rig:
         await rig.catalog.stop()

@@ -10,7 +10,7 @@ from libs.contracts.segue.v1.common_pb2 import FinishReason, Tier, TierTokens, T
 from libs.contracts.segue.v1.router_pb2 import AttemptReport, CompletedDelivery, TokensDelivery
 from libs.tunnel import CloseReason
 from tests.services.ingress.fake_router import Exchange
-from tests.services.ingress.rig import running
+from tests.services.ingress.harness import running
 
 COLD = Usage(prompt_tokens=4, computed_tokens=4)
 RESTORED = Usage(

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models
 
-from services.ingress.choice_text import ChoiceText
-from services.ingress.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError, text_of
-from services.ingress.stop_strings import StopMatcher
+from services.ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError, text_of
+from services.ingress.text.output import ChoiceText
+from services.ingress.text.stop_strings import StopMatcher
 from tests.services.ingress.models import END, byte_fallback, byte_level
 
 BYTE_LEVEL, BYTE_FALLBACK = byte_level(), byte_fallback()

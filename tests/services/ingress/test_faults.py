@@ -14,8 +14,8 @@ from libs.contracts.segue.v1.common_pb2 import FinishReason
 from libs.contracts.segue.v1.router_pb2 import CompletedDelivery, TokensDelivery
 from libs.tunnel import CloseReason
 from tests.services.ingress.fake_router import VARIANT, Exchange, Script, answering
+from tests.services.ingress.harness import Rig, events, eventually, running, text_of_events
 from tests.services.ingress.models import END, byte_level
-from tests.services.ingress.rig import Rig, events, eventually, running, text_of_events
 
 TEXT = "the quick brown fox jumps over the lazy dog"
 TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
@@ -166,7 +166,7 @@ async def test_losses_are_bounded(folder: Path, stream: bool) -> None:
         exchange.tokens([TOKENS[at]], at)
         exchange.route.close(CloseReason.RETIRED)
 
-    async with running(folder, script, router_losses=3) as rig:
+    async with running(folder, script, max_router_losses=3) as rig:
         answer = await rig.chat(stream=stream)
         assert len(rig.router.exchanges) == 4
         assert [exchange.submit.delivered for exchange in rig.router.exchanges] == [0, 1, 2, 3]
@@ -229,7 +229,7 @@ async def test_a_stream_that_has_begun_waits_for_a_router_with_room(folder: Path
         else:
             await answering(TOKENS)(exchange)
 
-    async with running(folder, script, router_losses=1) as rig:
+    async with running(folder, script, max_router_losses=1) as rig:
         answer = await rig.chat()
         assert answer.status_code == 200, answer.text
         assert answer.json()["choices"][0]["message"]["content"] == TEXT
@@ -309,7 +309,7 @@ async def flood(exchange: Exchange) -> None:
 
 
 async def test_a_slow_reader_loses_its_route_alone_with_an_error_event(folder: Path) -> None:
-    async with running(folder, flood, client_stall_s=60) as rig:
+    async with running(folder, flood, client_stall_timeout_s=60) as rig:
         # The budget is larger than what flows: the end comes from the slowness.
         client = raw_request(rig, max_tokens=4_000)
         exchange = await rig.router.next()
@@ -340,7 +340,7 @@ async def test_a_client_that_takes_nothing_is_given_up(folder: Path) -> None:
             index += len(TOKENS) * 200
             await asyncio.sleep(0.01)
 
-    async with running(folder, much, client_stall_s=0.3) as rig:
+    async with running(folder, much, client_stall_timeout_s=0.3) as rig:
         client = raw_request(rig, max_tokens=4_000)
         exchange = await rig.router.next()
         async with asyncio.timeout(15):

@@ -16,16 +16,18 @@ import pytest
 from pydantic import ValidationError
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from services.ingress import http_server, memo, text_model
 from services.ingress.errors import ApiError
-from services.ingress.json_limits import MAX_NODES, estimate_memory
+from services.ingress.http import server as http_server
+from services.ingress.http.json_limits import MAX_NODES, estimate_memory
 from services.ingress.limits import MemoryBudget, PromptMeter, Reservation
-from services.ingress.model_files import ModelFiles
-from services.ingress.schemas import ChatBody, CompletionBody
-from services.ingress.text_model import TextModel
+from services.ingress.openai.schemas import ChatBody, CompletionBody
+from services.ingress.text import token_cache as memo
+from services.ingress.text import tokenizer as text_model
+from services.ingress.text.model_files import ModelFiles
+from services.ingress.text.tokenizer import TextModel
 from tests.services.ingress.fake_router import Exchange, answering
+from tests.services.ingress.harness import WITHIN_S, eventually, running
 from tests.services.ingress.hostile import ATTACKS, TEXT, ingress_process, post
-from tests.services.ingress.rig import WITHIN_S, eventually, running
 
 HEAD = b"POST /tokenize HTTP/1.1\r\nhost: x\r\n"
 

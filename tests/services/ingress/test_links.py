@@ -13,9 +13,9 @@ import pytest
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from libs.tunnel import Registry
-from services.ingress.router_links import NoRouterError, RouterLinks
+from services.ingress.upstream.router_tunnels import NoRouterError, RouterLinks
 from tests.services.ingress.fake_router import answering, fake_router
-from tests.services.ingress.rig import eventually
+from tests.services.ingress.harness import eventually
 
 
 class Names:
@@ -42,7 +42,7 @@ async def test_every_address_of_a_name_gets_a_link_and_its_share(monkeypatch: py
     async with fake_router(answering([])) as one, fake_router(answering([])) as two, Registry() as registry:
         names = Names(monkeypatch)
         names.addresses = [address_of(one.address), address_of(two.address)]
-        links = RouterLinks(["routers.test:7000"], Transport(), registry, resolve_every_s=0.05)
+        links = RouterLinks(["routers.test:7000"], Transport(), registry, dns_refresh_s=0.05)
         running = asyncio.create_task(links.run())
         try:
             await eventually(lambda: links.counters.up == 2, "both up")
@@ -85,10 +85,10 @@ async def test_a_router_must_show_a_certificate_for_its_name(monkeypatch: pytest
         asked[target] = server_name
         return open_channel(target, transport, server_name=server_name)
 
-    monkeypatch.setattr("services.ingress.router_links.open_channel", opened)
+    monkeypatch.setattr("services.ingress.upstream.router_tunnels.open_channel", opened)
     async with fake_router(answering([])) as one, fake_router(answering([])) as two, Registry() as registry:
         port = address_of(two.address)[1]
-        links = RouterLinks([one.address, f"localhost:{port}"], Transport(), registry, resolve_every_s=60)
+        links = RouterLinks([one.address, f"localhost:{port}"], Transport(), registry, dns_refresh_s=60)
         running = asyncio.create_task(links.run())
         try:
             await eventually(lambda: links.counters.up == 2, "both up")
@@ -106,9 +106,9 @@ async def test_redials_do_not_come_in_step(monkeypatch: pytest.MonkeyPatch) -> N
         waits.append(high)
         return low if high != 1.2 else 1.0
 
-    monkeypatch.setattr("services.ingress.router_links.random.uniform", uniform)
+    monkeypatch.setattr("services.ingress.upstream.router_tunnels.random.uniform", uniform)
     async with Registry() as registry:
-        links = RouterLinks(["127.0.0.1:1"], Transport(), registry, resolve_every_s=60)
+        links = RouterLinks(["127.0.0.1:1"], Transport(), registry, dns_refresh_s=60)
         running = asyncio.create_task(links.run())
         await eventually(lambda: len(waits) >= 9, "dialled again and again")
         running.cancel()

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.ingress.detokenizer import text_of
-from services.ingress.memo import Entry, Scope, TurnMemo
-from services.ingress.prompts import chat_prompt, remember_turn
-from services.ingress.text_model import TextModel
+from services.ingress.text.chat_prompt import chat_prompt, remember_turn
+from services.ingress.text.detokenizer import text_of
+from services.ingress.text.token_cache import Entry, Scope, TurnMemo
+from services.ingress.text.tokenizer import TextModel
 from tests.services.ingress.models import END, byte_level, write_folder
 
 MINE = Scope("a", "m")
@@ -129,7 +129,7 @@ def test_tokenizing_apart_at_a_boundary_gives_the_ids_of_the_whole(parts: list[s
     text = "".join(parts)
     import re
 
-    from services.ingress.text_model import _boundary_pattern
+    from services.ingress.text.tokenizer import _boundary_pattern
 
     boundary = _boundary_pattern(list(tokenizer.get_added_tokens_decoder().values()))
     assert isinstance(boundary, re.Pattern)
@@ -143,7 +143,7 @@ def test_tokenizing_apart_at_a_boundary_gives_the_ids_of_the_whole(parts: list[s
 def test_unsafe_special_tokens_are_no_boundaries() -> None:
     from tokenizers import AddedToken
 
-    from services.ingress.text_model import _boundary_pattern
+    from services.ingress.text.tokenizer import _boundary_pattern
 
     def token(content: str, **traits: bool) -> AddedToken:
         return AddedToken(content, **({"special": True, "normalized": False} | traits))

@@ -16,8 +16,8 @@ import httpx
 import pytest
 
 from tests.services.ingress.fake_router import answering, fake_catalog, fake_router
+from tests.services.ingress.harness import SECRET, events, text_of_events
 from tests.services.ingress.models import byte_level
-from tests.services.ingress.rig import SECRET, events, text_of_events
 from tests.support.otlp import ReceivedSpan, otlp_receiver
 from tests.support.paths import REPO_ROOT
 
@@ -103,7 +103,7 @@ async def test_a_process_serves_traces_counts_and_ends_in_order(folder: Path) ->
             r"segue_ingress_ttft_seconds_count 1\.0",
             rf"segue_ingress_inter_token_seconds_count {len(TOKENS) - 1}\.0",
             rf"segue_ingress_completion_tokens_total {len(TOKENS)}\.0",
-            r"segue_ingress_links_up 1\.0",
+            r"segue_ingress_router_tunnels_up 1\.0",
             r"segue_ingress_upstream_submissions_total 1\.0",
         ):
             assert re.search(line, shown), line

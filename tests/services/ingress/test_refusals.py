@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 
 from tests.services.ingress.fake_router import Exchange, answering
+from tests.services.ingress.harness import Rig, events, running
 from tests.services.ingress.models import CONTEXT, byte_level
-from tests.services.ingress.rig import Rig, events, running
 
 SAID = [{"role": "user", "content": "hi"}]
 CHAT: dict[str, Any] = {"model": "m", "messages": SAID}

@@ -14,7 +14,7 @@ from services.ingress.limits import offload
 from services.ingress.server import Ingress, assemble
 from services.ingress.settings import IngressSettings
 from tests.services.ingress.fake_router import answering, fake_catalog, fake_router
-from tests.services.ingress.rig import SECRET, WITHIN_S, running
+from tests.services.ingress.harness import SECRET, WITHIN_S, running
 
 
 def crash(*_: object) -> NoReturn:
@@ -48,7 +48,7 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
             "models": (f"m={folder}",),
             "tenant_secret": SECRET,
             "models_refresh_s": 0.05,
-            "resolve_every_s": 0.05,
+            "dns_refresh_s": 0.05,
         }
         assert await lifecycle.serve(IngressSettings(**given), build) == lifecycle.EXIT_FAILED
     assert built[0].api.why_not_ready == "stopping"

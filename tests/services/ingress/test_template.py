@@ -9,9 +9,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from services.ingress.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
-from services.ingress.template import ChatTemplate, InvalidTemplateError, TemplateRefusedError
-from services.ingress.text_model import TextModel
+from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateError, TemplateRefusedError
+from services.ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
+from services.ingress.text.tokenizer import TextModel
 from tests.services.ingress.models import BOS, END, EOS, START, byte_level, write_folder
 
 CHATML = (

@@ -16,7 +16,7 @@ from libs.controller.protocol import Resident, Tier, TierCost
 from libs.service.errors import read_error
 from tests.services.router.fake_catalog import FINGERPRINT, model
 from tests.services.router.fake_worker import LIMIT_S, Job
-from tests.services.router.rig import Rig, eventually, request, running, status
+from tests.services.router.harness import Harness, eventually, request, running, status
 
 
 def by_hand(prompt: int = 8, budget: int = 4, **changes: Any) -> router_pb2.GenerateRequest:
@@ -29,9 +29,9 @@ async def read(call: AsyncIterator[router_pb2.Delivery]) -> list[router_pb2.Deli
 
 
 async def test_generate_needs_a_model_and_tokens_only() -> None:
-    async with running(None) as rig:
-        call = rig.stub.Generate(by_hand(), timeout=LIMIT_S)
-        job = await rig.worker.next()
+    async with running(None) as harness:
+        call = harness.stub.Generate(by_hand(), timeout=LIMIT_S)
+        job = await harness.worker.next()
         assert job.offer.request.output_start == 8 and job.offer.request.tenant_salt == "00" * 32
         assert 0 < job.offer.request.deadline_ms <= LIMIT_S * 1_000 + 500  # gRPC rounds the call's deadline up
         job.run()
@@ -39,22 +39,22 @@ async def test_generate_needs_a_model_and_tokens_only() -> None:
         assert [token for one in got for token in one.tokens.tokens] == [100, 101, 102, 103]
         assert got[-1].completed.served.worker == "w0" and got[-1].request_id.startswith("hand-")
         assert await call.code() is grpc.StatusCode.OK
-        endless = rig.stub.Generate(by_hand())
-        job = await rig.worker.next()
+        endless = harness.stub.Generate(by_hand())
+        job = await harness.worker.next()
         assert job.offer.request.deadline_ms > 60_000  # the router's default, or a day: no deadline is none
         job.run()
         assert (await read(endless))[-1].WhichOneof("event") == "completed"
 
 
 async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status() -> None:
-    async with running(Job.run) as rig:
+    async with running(Job.run) as harness:
         for wanted, code in (
             (by_hand(model="nobody"), grpc.StatusCode.NOT_FOUND),
             (by_hand(0), grpc.StatusCode.INVALID_ARGUMENT),
             (by_hand(tenant_salt="xy"), grpc.StatusCode.INVALID_ARGUMENT),
             (by_hand(budget=1 << 20), grpc.StatusCode.INVALID_ARGUMENT),
         ):
-            call = rig.stub.Generate(wanted, timeout=LIMIT_S)
+            call = harness.stub.Generate(wanted, timeout=LIMIT_S)
             got: list[router_pb2.Delivery] = []
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 async for delivery in call:
@@ -66,9 +66,9 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
 
 
 async def test_a_caller_that_leaves_cancels_its_request() -> None:
-    async with running(None) as rig:
-        call = rig.stub.Generate(by_hand(), timeout=10 * LIMIT_S)
-        job = await rig.worker.next()
+    async with running(None) as harness:
+        call = harness.stub.Generate(by_hand(), timeout=10 * LIMIT_S)
+        job = await harness.worker.next()
         job.accept()
         call.cancel()
         await asyncio.wait_for(job.cancelled.wait(), LIMIT_S)
@@ -76,17 +76,17 @@ async def test_a_caller_that_leaves_cancels_its_request() -> None:
 
 
 async def test_cancel_finds_a_request_wherever_it_came_from() -> None:
-    async with running(None) as rig:
+    async with running(None) as harness:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await rig.stub.Cancel(router_pb2.CancelRequest(request_id="nobody"), timeout=LIMIT_S)
+            await harness.stub.Cancel(router_pb2.CancelRequest(request_id="nobody"), timeout=LIMIT_S)
         assert status(caught) is grpc.StatusCode.NOT_FOUND
         assert read_error(caught.value).reason == "NOT_ACTIVE"
-        stream = await rig.ingress.submit()
-        job = await rig.worker.next()
-        call = rig.stub.Generate(by_hand(request_id="mine"), timeout=LIMIT_S)
-        other = await rig.worker.next()
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        call = harness.stub.Generate(by_hand(request_id="mine"), timeout=LIMIT_S)
+        other = await harness.worker.next()
         for request_id in (stream.request_id, "mine"):
-            await rig.stub.Cancel(router_pb2.CancelRequest(request_id=request_id), timeout=LIMIT_S)
+            await harness.stub.Cancel(router_pb2.CancelRequest(request_id=request_id), timeout=LIMIT_S)
         assert type(await stream.end()).__name__ == "CancelledDelivery"
         assert [one.WhichOneof("event") for one in await read(call)] == ["cancelled"]
         for one in (job, other):
@@ -94,18 +94,18 @@ async def test_cancel_finds_a_request_wherever_it_came_from() -> None:
             one.route.close()
 
 
-async def explain(rig: Rig, tokens: list[int], **changes: Any) -> router_pb2.ExplainResponse:
+async def explain(harness: Harness, tokens: list[int], **changes: Any) -> router_pb2.ExplainResponse:
     asked = router_pb2.ExplainRequest(**{"model": "m", "tokens": tokens, "max_new_tokens": 16, **changes})
-    answer: router_pb2.ExplainResponse = await rig.stub.Explain(asked, timeout=LIMIT_S)
+    answer: router_pb2.ExplainResponse = await harness.stub.Explain(asked, timeout=LIMIT_S)
     return answer
 
 
 async def test_explain_shows_every_term_the_chain_and_what_was_pruned() -> None:
-    async with running(None, None) as rig:
+    async with running(None, None) as harness:
         tokens = list(range(600))
-        rig.catalog.publish(tokens[:-1])
+        harness.catalog.publish(tokens[:-1])
         chain = plan(root(FINGERPRINT, "00" * 32), tokens[:-1])
-        near, far = rig.workers
+        near, far = harness.workers
         near.resident = (Resident(chain.chunks[0].hash, 256, Tier.GPU, FINGERPRINT),)
         near.beat = replace(
             near.beat, tiers=(TierCost(Tier.OBJECT, 5.0, 1_000.0), TierCost(Tier.GPU, 0.5, 1_000_000.0))
@@ -113,10 +113,10 @@ async def test_explain_shows_every_term_the_chain_and_what_was_pruned() -> None:
         near.say()
         far.load = replace(far.load, queue_ms=40.0)
         far.say()
-        await eventually(lambda: len(rig.router.observatory.fleet.index) == 1, "residency")
-        await eventually(lambda: rig.router.observatory.fleet.views()["w1"].load.queue_ms == 40.0, "load")
-        answer = await explain(rig, tokens)
-        assert answer.revision == rig.catalog.revision and answer.infeasible == ""
+        await eventually(lambda: len(harness.router.monitor.fleet.index) == 1, "residency")
+        await eventually(lambda: harness.router.monitor.fleet.views()["w1"].load.queue_ms == 40.0, "load")
+        answer = await explain(harness, tokens)
+        assert answer.revision == harness.catalog.revision and answer.infeasible == ""
         by_key = {(one.worker, common_pb2.Tier.Name(one.tier).removeprefix("TIER_")): one for one in answer.ranked}
         assert set(by_key) == {("w0", "GPU"), ("w0", "OBJECT"), ("w0", "NONE"), ("w1", "OBJECT"), ("w1", "NONE")}
         resident, restored, computed = by_key["w0", "GPU"], by_key["w0", "OBJECT"], by_key["w1", "NONE"]
@@ -140,7 +140,7 @@ async def test_explain_shows_every_term_the_chain_and_what_was_pruned() -> None:
         assert all(one.durable for one in shown.nodes)
         # It is an explanation of what really happens.
         asked = request(600, 16, tokens=tuple(tokens))
-        stream = await rig.ingress.submit(asked)
+        stream = await harness.ingress.submit(asked)
         jobs = {"w0": near, "w1": far}
         best = answer.ranked[0]
         job = await jobs[best.worker].next()
@@ -153,37 +153,37 @@ async def test_explain_shows_every_term_the_chain_and_what_was_pruned() -> None:
 
 
 async def test_explain_says_why_nothing_is_feasible_and_what_is_wrong_with_the_question() -> None:
-    async with running() as rig:
-        assert "no worker serves" in (await explain(rig, [1, 2, 3])).infeasible
-        assert "8192" in (await explain(rig, [1, 2, 3], max_new_tokens=10_000)).infeasible
-        rig.catalog.names["two"] = [model(), model("cd" * 32)]
-        assert len((await explain(rig, [1, 2, 3], model="two")).chains) == 2
+    async with running() as harness:
+        assert "no worker serves" in (await explain(harness, [1, 2, 3])).infeasible
+        assert "8192" in (await explain(harness, [1, 2, 3], max_new_tokens=10_000)).infeasible
+        harness.catalog.names["two"] = [model(), model("cd" * 32)]
+        assert len((await explain(harness, [1, 2, 3], model="two")).chains) == 2
         for changes, code in (
             ({"model": "nobody"}, grpc.StatusCode.NOT_FOUND),
             ({"tokens": []}, grpc.StatusCode.INVALID_ARGUMENT),
             ({"tenant_salt": "xyz"}, grpc.StatusCode.INVALID_ARGUMENT),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await explain(rig, **{"tokens": [1, 2], **changes})
+                await explain(harness, **{"tokens": [1, 2], **changes})
             assert status(caught) is code
-        await rig.catalog.stop()
-        assert (await explain(rig, [1, 2, 3])).revision == 0
+        await harness.catalog.stop()
+        assert (await explain(harness, [1, 2, 3])).revision == 0
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await explain(rig, [1], model="never heard of")
+            await explain(harness, [1], model="never heard of")
         assert status(caught) is grpc.StatusCode.UNAVAILABLE
         assert read_error(caught.value).retry_after_s == 1.0
 
 
 async def test_list_workers() -> None:
-    async with running(None, None) as rig:
-        rig.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
-        rig.worker.say()
-        await eventually(lambda: len(rig.router.observatory.fleet.index) == 1, "residency")
-        answer = await rig.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=LIMIT_S)
-        assert answer.revision == rig.catalog.revision
+    async with running(None, None) as harness:
+        harness.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
+        harness.worker.say()
+        await eventually(lambda: len(harness.router.monitor.fleet.index) == 1, "residency")
+        answer = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=LIMIT_S)
+        assert answer.revision == harness.catalog.revision
         assert [one.endpoint.worker for one in answer.workers] == ["w0", "w1"]
         shown = answer.workers[0]
         assert (shown.tunnels, shown.resident, shown.listed) == (2, 1, True)
         assert (shown.heartbeat.epoch, shown.heartbeat.lanes, len(shown.heartbeat.resident)) == (1, 4, 0)
-        assert shown.heartbeat.load.pages.free == 1_000 and shown.heard_ms < 10_000
-        assert shown.endpoint.address == rig.worker.address
+        assert shown.heartbeat.load.pages.free == 1_000 and shown.heartbeat_age_ms < 10_000
+        assert shown.endpoint.address == harness.worker.address

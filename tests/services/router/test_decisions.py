@@ -24,7 +24,7 @@ from services.router.decision_records import record_of
 from tests.libs.controller.world import random_world
 from tests.services.router.fake_catalog import FakeCatalog, fake_catalog
 from tests.services.router.fake_worker import Job
-from tests.services.router.rig import eventually, request, running
+from tests.services.router.harness import eventually, request, running
 
 SALT = "5a17" * 16
 
@@ -56,43 +56,43 @@ async def batches(catalog: FakeCatalog, queue: int = 100, interval_s: float = 0.
 async def test_what_was_decided_is_appended_whole() -> None:
     before = time.time() * 1_000
     decline = lambda job: job.decline(DeclineReason.QUEUE_FULL)  # noqa: E731
-    async with running(decline, Job.run, decisions_interval_s=0.0) as rig:
+    async with running(decline, Job.run, decisions_interval_s=0.0) as harness:
         wanted = request(300, 4, tenant="acme", tenant_salt=SALT)
-        stream = await rig.ingress.submit(wanted)
+        stream = await harness.ingress.submit(wanted)
         await stream.completed(4)
-        await eventually(lambda: rig.metric("decisions_appended_total") >= 1, "appended")
-        (record,) = rig.catalog.decisions
+        await eventually(lambda: harness.metric("decisions_appended_total") >= 1, "appended")
+        (record,) = harness.catalog.decisions
         assert (record.request_id, record.model, record.prompt_tokens) == (wanted.request_id, "m", 300)
         assert before - 1 <= record.decided_ms <= time.time() * 1_000 + 1
-        assert record.router == rig.worker.routers[0] and record.facts_revision == rig.catalog.revision
+        assert record.router == harness.worker.routers[0] and record.facts_revision == harness.catalog.revision
         assert {one.worker for one in record.ranked} == {"w0", "w1"} and len(record.terms) == len(record.ranked)
         outcomes = [(a.outcome, a.decline) for a in record.attempts]
         assert outcomes[-1] == (pb.ATTEMPT_OUTCOME_COMPLETED, 0) and record.worker == "w1"
         last = record.attempts[-1]
         assert last.measured_ttft_ms > 0 and last.predicted_ttft_ms == pytest.approx(record.terms[last.choice].ttft_ms)
         assert (last.usage.generated_tokens, last.timings.ttft_ms) == (4, 3.0)
-        kept = rig.router.decisions.newest[-1]
+        kept = harness.router.decisions.newest[-1]
         for terms, option in zip(record.terms, kept.ranked, strict=True):
             assert terms.queue_ms == option.candidate.queue_ms and terms.ttft_ms == option.candidate.ttft_ms
         # Neither its tenant nor the tenant's salt, in whatever field or form.
         assert kept.tenant == "acme" and "acme" not in str(record) and SALT[:16] not in str(record)
-        assert rig.metric("decisions_appended_total") == 1 and rig.metric("decisions_waiting") == 0
+        assert harness.metric("decisions_appended_total") == 1 and harness.metric("decisions_waiting") == 0
 
 
 async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
     # With one tunnel to each, its end is its worker's; of several the first to break drops its routes and says no more.
-    async with running(None, None, decisions_interval_s=0.0, pool_writers_per_endpoint=1) as rig:
-        stream = await rig.ingress.submit(request(8, 4))
-        first = await _next(rig.workers)
+    async with running(None, None, decisions_interval_s=0.0, pool_writers_per_endpoint=1) as harness:
+        stream = await harness.ingress.submit(request(8, 4))
+        first = await _next(harness.workers)
         first.accept()
         first.delta(2)
         await stream.until(2)
         await first.worker.kill()
-        second = await _next([worker for worker in rig.workers if worker is not first.worker])
+        second = await _next([worker for worker in harness.workers if worker is not first.worker])
         second.run()
         await stream.completed(4)
-        await eventually(lambda: len(rig.catalog.decisions) == 2, "both plans")
-        lost, resumed = rig.catalog.decisions
+        await eventually(lambda: len(harness.catalog.decisions) == 2, "both plans")
+        lost, resumed = harness.catalog.decisions
         assert (lost.attempts[-1].outcome, list(lost.avoid)) == (pb.ATTEMPT_OUTCOME_WORKER_LOST, [])
         assert list(resumed.avoid) == [first.worker.name] and resumed.resumed_at == 2
 
@@ -171,19 +171,19 @@ async def test_the_end_is_bounded_with_the_catalog_away_and_says_what_is_lost() 
 
 
 async def test_an_orderly_end_appends_what_waits() -> None:
-    async with running(Job.run, decisions_interval_s=3_600) as rig:
-        await (await rig.ingress.submit()).completed(4)
-        await rig.at_rest()
-        assert rig.catalog.appends == 0 and rig.metric("decisions_waiting") == 1
-        await rig.router.drain(5)
-        assert len(rig.catalog.decisions) == 1 and rig.metric("decisions_dropped_total") == 0
+    async with running(Job.run, decisions_interval_s=3_600) as harness:
+        await (await harness.ingress.submit()).completed(4)
+        await harness.at_rest()
+        assert harness.catalog.appends == 0 and harness.metric("decisions_waiting") == 1
+        await harness.router.drain(5)
+        assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_dropped_total") == 0
 
 
 async def test_none_is_appended_where_none_is_wanted() -> None:
-    async with running(Job.run, decisions_queue=0, decisions_interval_s=0.0) as rig:
-        await (await rig.ingress.submit()).completed(4)
-        await rig.router.drain(5)
-        assert rig.catalog.appends == 0 and len(rig.router.decisions.newest) == 1
+    async with running(Job.run, decisions_queue=0, decisions_interval_s=0.0) as harness:
+        await (await harness.ingress.submit()).completed(4)
+        await harness.router.drain(5)
+        assert harness.catalog.appends == 0 and len(harness.router.decisions.newest) == 1
 
 
 @given(seed=st.integers(0, 10_000))

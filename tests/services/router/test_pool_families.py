@@ -15,7 +15,7 @@ from libs.pool.contours import Contour
 from libs.tunnel import Registry
 from tests.services.router.fake_catalog import FINGERPRINT
 from tests.services.router.fake_worker import LIMIT_S, ScriptedWorker
-from tests.services.router.rig import Rig, eventually, request, running
+from tests.services.router.harness import Harness, eventually, request, running
 from tests.support.attach_server import attach_server
 
 CALM = {
@@ -56,35 +56,35 @@ class TwoWays(ScriptedWorker):
 
 
 @asynccontextmanager
-async def two_ways(rig: Rig) -> AsyncIterator[TwoWays]:
+async def two_ways(harness: Harness) -> AsyncIterator[TwoWays]:
     """Listed, heard, with two tunnels each way."""
     async with Registry() as registry:
         worker = TwoWays("w0", registry)
         try:
             for family in LOOPBACK:
                 await worker.open(family)
-                rig.catalog.endpoints[f"w0 over {family}"] = worker.way(family)
-            await rig.catalog.moved()
-            await rig.heard(worker)
-            await eventually(lambda: active(rig) == {"ipv4": 2, "ipv6": 2}, "two tunnels each way")
+                harness.catalog.endpoints[f"w0 over {family}"] = worker.way(family)
+            await harness.catalog.moved()
+            await harness.heard(worker)
+            await eventually(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels each way")
             yield worker
         finally:
             await worker.kill()
 
 
-def active(rig: Rig) -> Counter[str]:
+def active(harness: Harness) -> Counter[str]:
     """Active tunnels by family."""
-    writers = rig.router.workers.pool.status().pool.writers
+    writers = harness.router.workers.pool.status().pool.writers
     return Counter(one.family for one in writers if one.contour is Contour.ACTIVE)
 
 
 @pytest.mark.parametrize("lost", ["ipv4", "ipv6"])
 async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_refilled(lost: str) -> None:
-    async with running(**CALM) as rig, two_ways(rig) as worker:
-        assert not (await rig.pool()).missing
+    async with running(**CALM) as harness, two_ways(harness) as worker:
+        assert not (await harness.pool()).missing
         begun = []
         for _ in range(8):
-            stream = await rig.ingress.submit(request(8, 6))
+            stream = await harness.ingress.submit(request(8, 6))
             job = await worker.next()
             job.accept()
             job.delta(1)
@@ -94,8 +94,8 @@ async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_r
         resumed = [await worker.next() for _ in range(4)]  # of eight, for four tunnels were taken in turn
         assert all(job.index == 1 for job in resumed)
         hit = {job.offer.request.request_id for job in resumed}
-        await eventually(lambda: rig.metric("pool_missing_cell_families") == 1, "a cell-family is missing")
-        pool = await rig.pool()
+        await eventually(lambda: harness.metric("pool_missing_cell_families") == 1, "a cell-family is missing")
+        pool = await harness.pool()
         assert [(one.cell, one.family) for one in pool.missing] == [(f"{FINGERPRINT}@", lost)]
         assert pool.readiness == "ready" and not pool.missing_cells
         for job in resumed:
@@ -107,39 +107,41 @@ async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_r
             end = await stream.completed(6)
             assert (end.served.attempts, end.served.workers) == (1 + (stream.request_id in hit), ("w0",))
         for loss in ("process", "silence", "retired"):
-            assert rig.metric("worker_losses_total", loss=loss) == 0
+            assert harness.metric("worker_losses_total", loss=loss) == 0
         worker.say()
-        await eventually(lambda: heard(rig) == worker._sequence, "its heartbeats come the other way, if they have to")
-        assert rig.router.observatory.registry.rejected[Rejection.OLD_SEQUENCE] == 0
+        await eventually(
+            lambda: heard(harness) == worker._sequence, "its heartbeats come the other way, if they have to"
+        )
+        assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
         await worker.open(lost)
-        await eventually(lambda: rig.metric("pool_missing_cell_families") == 0, "covered again")
-        await eventually(lambda: min(active(rig)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
-        again = await rig.ingress.submit()
+        await eventually(lambda: harness.metric("pool_missing_cell_families") == 0, "covered again")
+        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
+        again = await harness.ingress.submit()
         (await worker.next()).run()
         await again.completed(4)
 
 
 async def test_one_way_to_a_worker_is_drained_and_the_other_goes_on() -> None:
-    async with running(**CALM) as rig, two_ways(rig) as worker:
-        answer = await rig.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=LIMIT_S)
+    async with running(**CALM) as harness, two_ways(harness) as worker:
+        answer = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=LIMIT_S)
         assert [(one.endpoint.worker, one.tunnels) for one in answer.workers] == [("w0", 4)]
         one_way = router_pb2.DrainEndpointRequest(worker="w0", address=worker.way("ipv6").address)
-        assert (await rig.stub.DrainEndpoint(one_way, timeout=LIMIT_S)).endpoints == 1
-        await eventually(lambda: set(active(rig)) == {"ipv4"}, "no more tunnels over ipv6")
-        stream = await rig.ingress.submit()
+        assert (await harness.stub.DrainEndpoint(one_way, timeout=LIMIT_S)).endpoints == 1
+        await eventually(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
+        stream = await harness.ingress.submit()
         (await worker.next()).run()
         await stream.completed(4)
         both = router_pb2.DrainEndpointRequest(worker="w0")
-        assert (await rig.stub.DrainEndpoint(both, timeout=LIMIT_S)).endpoints == 2
-        waiting = await rig.ingress.submit()
-        await eventually(lambda: rig.router.shell.machine.waiting == 1, "nothing goes there")
+        assert (await harness.stub.DrainEndpoint(both, timeout=LIMIT_S)).endpoints == 2
+        waiting = await harness.ingress.submit()
+        await eventually(lambda: harness.router.interpreter.machine.waiting == 1, "nothing goes there")
         both.resume = True
-        await rig.stub.DrainEndpoint(both, timeout=LIMIT_S)
+        await harness.stub.DrainEndpoint(both, timeout=LIMIT_S)
         (await worker.next()).run()
         await waiting.completed(4)
-        await eventually(lambda: min(active(rig)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
+        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
 
 
-def heard(rig: Rig) -> int:
-    view = rig.router.observatory.fleet.view("w0")
+def heard(harness: Harness) -> int:
+    view = harness.router.monitor.fleet.view("w0")
     return view.heartbeat.sequence if view is not None else 0

@@ -20,7 +20,7 @@ from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from tests.services.router.fake_catalog import fake_catalog
 from tests.services.router.fake_worker import Job, scripted_worker
-from tests.services.router.rig import eventually, ingress_to, request
+from tests.services.router.harness import eventually, ingress_to, request
 from tests.support.otlp import otlp_receiver
 from tests.support.paths import REPO_ROOT
 

@@ -19,7 +19,7 @@ from services.router.server import assemble
 from services.router.settings import RouterSettings
 from tests.services.router.fake_catalog import model
 from tests.services.router.fake_worker import Job, scripted_worker
-from tests.services.router.rig import FAST, eventually, ingress_to, leave
+from tests.services.router.harness import FAST, eventually, ingress_to, leave
 from tests.support.paths import REPO_ROOT
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ async def test_a_catalog_killed_and_back(etcd_server: EtcdServer, s3_server: Min
             found = router.workers.pool.status
             try:
                 async with ingress_to(service.target) as ingress:
-                    await eventually(lambda: bool(router.observatory.fleet.views()), "heard")
+                    await eventually(lambda: bool(router.monitor.fleet.views()), "heard")
                     await (await ingress.submit()).completed(4)
                     await catalog.kill()
                     await eventually(lambda: not router.endpoints.counters.connected, "noticed")

@@ -7,7 +7,7 @@ import pytest
 from libs.service.settings import SettingsError, load
 from services.router.settings import RouterSettings
 from tests.services.router.fake_worker import scripted_worker
-from tests.services.router.rig import eventually, request, running
+from tests.services.router.harness import eventually, request, running
 
 
 @pytest.mark.parametrize("weights", ["gold", "gold=", "=2", "gold=0", "gold=nan", "gold=inf", "gold=1,gold=2"])
@@ -18,11 +18,11 @@ def test_weights_that_are_none_are_refused(weights: str) -> None:
 
 @pytest.mark.parametrize(("weights", "share"), [((), 4), (("gold=3",), 6)])
 async def test_tenants_that_wait_are_served_by_their_weights(weights: tuple[str, ...], share: int) -> None:
-    async with running(tenant_weights=weights) as rig:
-        streams = [await rig.ingress.submit(request(tenant=tenant)) for tenant in ("trial", "gold") * 8]
-        await eventually(lambda: rig.router.shell.machine.waiting == len(streams), "waiting")
+    async with running(tenant_weights=weights) as harness:
+        streams = [await harness.ingress.submit(request(tenant=tenant)) for tenant in ("trial", "gold") * 8]
+        await eventually(lambda: harness.router.interpreter.machine.waiting == len(streams), "waiting")
         async with scripted_worker("late", None) as late:
-            await rig.catalog.put(late.endpoint)
+            await harness.catalog.put(late.endpoint)
             served = []
             for _ in streams:
                 job = await late.next()
@@ -30,11 +30,11 @@ async def test_tenants_that_wait_are_served_by_their_weights(weights: tuple[str,
                 job.run()
             for stream in streams:
                 await stream.completed(4)
-            await rig.at_rest()
+            await harness.at_rest()
     assert served[:8].count("gold") == share
 
 
 async def test_the_policy_has_its_settings() -> None:
-    async with running(prefix_copies=3, hold_least_ms=7) as rig:
-        knobs = rig.router.observatory.fleet.knobs
+    async with running(prefix_copies=3, hold_least_ms=7) as harness:
+        knobs = harness.router.monitor.fleet.knobs
     assert (knobs.prefix_copies, knobs.hold_least_ms) == (3, 7)
