@@ -16,7 +16,7 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.knobs import POLICY_KNOBS
 from libs.controller.policy import Draw, rank, ttft_ms
 from libs.controller.protocol import Candidate, RankedCandidate
-from libs.controller.wire_fields import from_proto
+from libs.controller.wire.convert import from_proto
 
 _SAME = 1e-9  # relative difference of scores that float arithmetic in another order may make
 

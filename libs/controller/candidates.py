@@ -39,13 +39,12 @@ from libs.controller import bounds, holding, policy
 from libs.controller.bounds import Prefixes
 from libs.controller.catalog_facts import Model, Node
 from libs.controller.corrections import Correction
-from libs.controller.demand import pages_needed
 from libs.controller.fleet import Fleet, WorkerView
 from libs.controller.knobs import PolicyKnobs
 from libs.controller.peers import Named
-from libs.controller.protocol import Candidate, GenerationRequest, Heartbeat, Pruned, RankedCandidate
+from libs.controller.protocol import Candidate, GenerationRequest, Heartbeat, Pruned, RankedCandidate, pages_needed
 from libs.controller.residency import NOBODY, key_of
-from libs.controller.router_events import Herd, Obstacle, ObstacleKind, Plan
+from libs.controller.routing.plan import Herd, Obstacle, ObstacleKind, Plan
 from libs.controller.sources import Link, Sources, group_bytes
 from libs.controller.table import Flags
 from libs.controller.ways import Way, Ways

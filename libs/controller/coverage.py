@@ -15,7 +15,7 @@ from libs.controller.fleet import Fleet
 from libs.controller.knobs import FACT_KNOBS, FactKnobs, PolicyKnobs
 from libs.controller.policy import rank
 from libs.controller.protocol import GenerationRequest, Tier
-from libs.controller.router_events import Plan
+from libs.controller.routing.plan import Plan
 
 
 def covered(

@@ -29,7 +29,23 @@ from enum import Enum
 
 from libs.controller.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
 from libs.controller.protocol import Heartbeat
-from libs.controller.router_events import Loss, WorkerUnavailable
+
+
+class Loss(Enum):
+    """How a worker process became unavailable. The first two are losses against its requests."""
+
+    PROCESS = "process"  # the epoch's last tunnel broke
+    SILENCE = "silence"  # its heartbeats expired
+    RETIRED = "retired"  # it left in order: drained, replaced, or unlisted beyond the grace period
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerUnavailable:
+    """A worker process is gone for this router (raised by the discovery registry)."""
+
+    worker: str
+    epoch: int
+    loss: Loss
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +64,7 @@ class AskSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class HeartbeatAccepted:
     """An accepted heartbeat: the residency index and the policy's observations take it. `reset`: forget what was known
     of this worker's resident prefixes first. `apply_resident` is False while a snapshot is awaited."""
 
@@ -58,7 +74,7 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
-class Forgotten:
+class WorkerRemoved:
     """The worker process is gone: forget its observations and residency."""
 
     worker: str
@@ -72,7 +88,7 @@ class RoutesEnded:
     tunnel: int
 
 
-DiscoveryEffect = Elect | AskSnapshot | Observed | Forgotten | RoutesEnded | WorkerUnavailable
+DiscoveryEffect = Elect | AskSnapshot | HeartbeatAccepted | WorkerRemoved | RoutesEnded | WorkerUnavailable
 
 
 class Rejection(Enum):
@@ -95,7 +111,7 @@ class WorkerRecord:
     tunnels: list[int]  # in the order they opened
     elected: int | None = None
     sequence: int = 0
-    heard_ms: float = 0.0
+    last_heartbeat_ms: float = 0.0
     heartbeat: Heartbeat | None = None
     awaiting_snapshot: bool = True
     silent: bool = False
@@ -141,7 +157,7 @@ class Registry:
         """The current endpoint map's workers."""
         self._listed = set(workers)
 
-    def opened(self, tunnel: int, worker: str, now_ms: float, epoch: int = 0) -> list[DiscoveryEffect]:
+    def tunnel_opened(self, tunnel: int, worker: str, now_ms: float, epoch: int = 0) -> list[DiscoveryEffect]:
         """A tunnel to `worker` is up. `epoch` as the endpoint map had it; 0 = its first heartbeat will tell."""
         if tunnel in self._tunnels:
             self.rejected[Rejection.KNOWN_TUNNEL] += 1
@@ -163,7 +179,7 @@ class Registry:
             self._elect(record, out)
         return out
 
-    def joined(self, tunnel: int, epoch: int) -> list[DiscoveryEffect]:
+    def rebind_tunnel(self, tunnel: int, epoch: int) -> list[DiscoveryEffect]:
         """A tunnel opened under another epoch is now known to lead to the worker's newest process, which is this."""
         worker, before = self._tunnels.get(tunnel, ("", 0))
         record = self._workers.get(worker)
@@ -176,7 +192,7 @@ class Registry:
             self._elect(record, out)
         return out
 
-    def closed(self, tunnel: int, now_ms: float, orderly: bool = False) -> list[DiscoveryEffect]:
+    def tunnel_closed(self, tunnel: int, now_ms: float, orderly: bool = False) -> list[DiscoveryEffect]:
         """A tunnel is gone; `orderly` if it was retired and not lost."""
         bound = self._tunnels.pop(tunnel, None)
         if bound is None:
@@ -191,13 +207,13 @@ class Registry:
         if not record.tunnels:
             del self._workers[worker]
             loss = Loss.RETIRED if orderly else Loss.PROCESS
-            return [Forgotten(worker, epoch), WorkerUnavailable(worker, epoch, loss)]
+            return [WorkerRemoved(worker, epoch), WorkerUnavailable(worker, epoch, loss)]
         out: list[DiscoveryEffect] = [RoutesEnded(tunnel)]
         if record.elected == tunnel:
             self._elect(record, out)
         return out
 
-    def heard(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
+    def heartbeat_received(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
         """A heartbeat arrived on a tunnel."""
         bound = self._tunnels.get(tunnel)
         rejection = self._rejection(bound, heartbeat)
@@ -224,9 +240,9 @@ class Registry:
             record.awaiting_snapshot = True
             out.append(AskSnapshot(tunnel))
         record.sequence = heartbeat.sequence
-        record.heard_ms, record.silent = now_ms, False
+        record.last_heartbeat_ms, record.silent = now_ms, False
         record.heartbeat = heartbeat
-        out.append(Observed(heartbeat, reset, not record.awaiting_snapshot))
+        out.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
         return out
 
     def tick(self, now_ms: float) -> list[DiscoveryEffect]:
@@ -240,13 +256,13 @@ class Registry:
         self._ticked_ms = now_ms
         if paused_ms > 0:
             for record in self._workers.values():
-                record.heard_ms = min(now_ms, record.heard_ms + paused_ms)
+                record.last_heartbeat_ms = min(now_ms, record.last_heartbeat_ms + paused_ms)
         for name in sorted(self._workers):
             record = self._workers[name]
-            if not record.silent and now_ms - record.heard_ms >= self.knobs.expiry_ms:
+            if not record.silent and now_ms - record.last_heartbeat_ms >= self.knobs.expiry_ms:
                 # Its tunnels stay: should it speak again, it is welcome, with a snapshot first.
                 record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
-                out += [Forgotten(name, record.epoch), WorkerUnavailable(name, record.epoch, Loss.SILENCE)]
+                out += [WorkerRemoved(name, record.epoch), WorkerUnavailable(name, record.epoch, Loss.SILENCE)]
         return out
 
     # --- parts ---
@@ -273,8 +289,8 @@ class Registry:
         if len(self._newest) > self.knobs.workers_remembered:
             del self._newest[next(iter(self._newest))]
         if old is not None and old.epoch > 0:
-            out += [Forgotten(worker, old.epoch), WorkerUnavailable(worker, old.epoch, Loss.PROCESS)]
-        record = WorkerRecord(worker, epoch, [], heard_ms=now_ms)
+            out += [WorkerRemoved(worker, old.epoch), WorkerUnavailable(worker, old.epoch, Loss.PROCESS)]
+        record = WorkerRecord(worker, epoch, [], last_heartbeat_ms=now_ms)
         if old is not None and old.epoch == 0:
             # Tunnels that waited to hear their epoch: they led to this process.
             record.tunnels, record.elected = old.tunnels, old.elected

@@ -1,7 +1,7 @@
 """What a router knows of its workers when it decides: their last heartbeats, residency, its own bookings, corrections.
 
 Fed by discovery (`observe`, `forget`), by offer replies (fresh counts) and by the router machine's accounting effects
-(`Booked`, `Accepted`, `Unbooked`, `Measured`). Pure; times in ms on the router's clock.
+(`LoadAssumed`, `OfferAccepted`, `LoadReleased`, `AttemptMeasured`). Pure; times in ms on the router's clock.
 
 Between heartbeats the router adds what it has itself assigned, in predicted milliseconds, and takes the prefix that the
 assignment computes for INFLIGHT there. A booking stays until it ends or until a heartbeat arrives that must contain it:
@@ -19,7 +19,8 @@ from dataclasses import dataclass, field, replace
 
 from libs.controller import smoothing
 from libs.controller.corrections import Corrections, Said
-from libs.controller.discovery import Forgotten, Observed
+from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fixed import Beyond, FixedCosts
 from libs.controller.herds import Herds
 from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
@@ -37,7 +38,6 @@ from libs.controller.protocol import (
     TierCost,
 )
 from libs.controller.residency import NOBODY, ResidencyIndex
-from libs.controller.router_effects import Accepted, Booked, Measured, Unbooked
 from libs.controller.sources import Places
 from libs.controller.table import Table
 
@@ -200,7 +200,7 @@ class Fleet:
         if len(self._chains) > _CHAINS:
             del self._chains[next(iter(self._chains))]
 
-    def observe(self, observed: Observed, now_ms: float) -> None:
+    def observe(self, observed: HeartbeatAccepted, now_ms: float) -> None:
         """An accepted heartbeat."""
         heartbeat, worker = observed.heartbeat, observed.heartbeat.worker
         view = self._views.get(worker)
@@ -236,7 +236,7 @@ class Fleet:
             view.withheld = withheld
             self._stale.add(worker)
 
-    def forget(self, forgotten: Forgotten) -> None:
+    def forget(self, forgotten: WorkerRemoved) -> None:
         """A worker process is gone."""
         view = self._views.get(forgotten.worker)
         if view is not None and view.heartbeat.epoch == forgotten.epoch:
@@ -273,10 +273,10 @@ class Fleet:
         tier = Tier.INFLIGHT if candidate.tier is Tier.INFLIGHT else Tier.GPU
         self.index.drop(candidate.worker, Gone(candidate.prefix_hash, tier))
 
-    def account(self, effect: Booked | Accepted | Unbooked | Measured, now_ms: float) -> None:
+    def account(self, effect: LoadAssumed | OfferAccepted | LoadReleased | AttemptMeasured, now_ms: float) -> None:
         """An accounting effect of the router machine."""
         match effect:
-            case Booked():
+            case LoadAssumed():
                 self.herds.booked(effect.assignment, effect.candidate.worker, now_ms)
                 view = self._views.get(effect.candidate.worker)
                 if view is not None and view.heartbeat.epoch == effect.candidate.epoch:
@@ -286,19 +286,19 @@ class Fleet:
                     self._sum(view)
                     self._booked[effect.assignment] = effect.candidate.worker
                     self._begun(view, effect.assignment, effect.candidate)
-            case Accepted():
+            case OfferAccepted():
                 view = self._views.get(self._booked.get(effect.assignment, ""))
                 if view is not None and effect.assignment in view.bookings:
                     view.bookings[effect.assignment].accepted_ms = now_ms
-            case Unbooked():
+            case LoadReleased():
                 self._unbook(effect.assignment)
                 self._ended(effect.assignment)
-            case Measured():
+            case AttemptMeasured():
                 view = self._views.get(effect.candidate.worker)
                 if view is not None and view.heartbeat.epoch == effect.candidate.epoch:
                     self._learn(view, effect)
 
-    def _learn(self, view: WorkerView, effect: Measured) -> None:
+    def _learn(self, view: WorkerView, effect: AttemptMeasured) -> None:
         known = view.own.get(effect.assignment) if effect.assignment is not None else None
         beyond, timings = known or Beyond(), effect.timings
         self.fixed.learn(effect.candidate, timings, effect.way_ms, beyond)

@@ -43,7 +43,7 @@ from libs.controller.herds import Member
 from libs.controller.knobs import PolicyKnobs
 from libs.controller.policy import Draw, band_ms
 from libs.controller.protocol import Tier
-from libs.controller.router_events import Herd, Hold
+from libs.controller.routing.plan import Herd, Hold
 from libs.controller.table import SOURCES, Table
 from libs.controller.ways import Way
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from libs.controller.offer_windows import Process
-from libs.controller.protocol import Heartbeat, Tier
-from libs.controller.router_events import Hold
+from libs.controller.protocol import Heartbeat, Process, Tier
+from libs.controller.routing.plan import Hold
 
 
 class PrefixHolds:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import typing
 from collections import Counter
 
-from libs.controller import (
-    discovery,
-    router_effects,
-    router_events,
-    router_table,
-    worker_effects,
-    worker_events,
-    worker_table,
-)
+from libs.controller import discovery
 from libs.controller.fences import Fence, FenceName, RouterFence, WorkerFence
 from libs.controller.protocol import DeclineReason
+from libs.controller.router import effects as router_effects
+from libs.controller.router import events as router_events
+from libs.controller.router import machine as router_table
+from libs.controller.worker import effects as worker_effects
+from libs.controller.worker import events as worker_events
+from libs.controller.worker import machine as worker_table
 
 Table = dict[str, int]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from libs.controller import router_events as rx
-from libs.controller import worker_events as wx
+from libs.controller.router import events as rx
+from libs.controller.worker import events as wx
 from libs.simulation import forgeries
 from libs.simulation.planning import Misplan
 from libs.simulation.schedule import Do, Fault

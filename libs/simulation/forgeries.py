@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from libs.controller import router_events as rx
-from libs.controller import worker_events as wx
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -28,6 +26,9 @@ from libs.controller.protocol import (
     Tier,
     TokenLogprobs,
 )
+from libs.controller.router import events as rx
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from libs.controller.worker import events as wx
 from libs.simulation import declared
 from libs.simulation.shadow import Active
 
@@ -140,9 +141,9 @@ def _again(world: World, node: RouterNode) -> bool:
     now = world.agenda.now
     epoch = world.workers[tunnel.worker].machine.epoch
     for effects in (
-        node.registry.opened(tunnel.number, tunnel.worker, now, epoch),
-        node.registry.closed(1_000_000, now),
-        node.registry.heard(1_000_000, Heartbeat(tunnel.worker, 1_000_000, 1), now),
+        node.registry.tunnel_opened(tunnel.number, tunnel.worker, now, epoch),
+        node.registry.tunnel_closed(1_000_000, now),
+        node.registry.heartbeat_received(1_000_000, Heartbeat(tunnel.worker, 1_000_000, 1), now),
     ):
         if effects:
             raise world.watch.newest.broken(f"{node.name}: a tunnel that is no news caused {effects}")
@@ -158,9 +159,9 @@ def _stale_map(world: World, node: RouterNode) -> bool:
     if tunnel is None or world.workers[tunnel.worker].machine.epoch < 2:
         return False
     now = world.agenda.now
-    if node.registry.opened(2_000_000, tunnel.worker, now, 1):
+    if node.registry.tunnel_opened(2_000_000, tunnel.worker, now, 1):
         raise world.watch.newest.broken(f"{node.name} took a tunnel to an old process for one to {tunnel.worker}")
-    node.obey_discovery(node.registry.closed(2_000_000, now))
+    node.obey_discovery(node.registry.tunnel_closed(2_000_000, now))
     return True
 
 
@@ -176,13 +177,13 @@ def _unknown_bytes(world: World, node: RouterNode) -> bool:
 def _older_plan(world: World, node: RouterNode) -> bool:
     shadow = world.watch.shadows[node.name]
     for name, plan_id in shadow.wanted.items():
-        obstacle = rx.Obstacle(rx.ObstacleKind.TOO_LONG, "an older plan")
-        node.feed(rx.Planned(name, plan_id - 1, rx.Plan(obstacle=obstacle)))
+        obstacle = Obstacle(ObstacleKind.TOO_LONG, "an older plan")
+        node.feed(rx.Planned(name, plan_id - 1, Plan(obstacle=obstacle)))
         return True
     return False
 
 
-def _second_plan(kind: rx.ObstacleKind | None) -> Callable[[World, RouterNode], bool]:
+def _second_plan(kind: ObstacleKind | None) -> Callable[[World, RouterNode], bool]:
     """A plan that was answered is answered otherwise: nothing feasible, or other candidates."""
 
     def forge(world: World, node: RouterNode) -> bool:
@@ -191,7 +192,7 @@ def _second_plan(kind: rx.ObstacleKind | None) -> Callable[[World, RouterNode], 
         last = node.last_plan.plan.ranked if node.last_plan is not None else ()
         if not names or (kind is None and not last):
             return False
-        plan = rx.Plan(ranked=last) if kind is None else rx.Plan(obstacle=rx.Obstacle(kind, "a second answer"))
+        plan = Plan(ranked=last) if kind is None else Plan(obstacle=Obstacle(kind, "a second answer"))
         for name in names:
             node.feed(rx.Planned(name, shadow.planned[name], plan))
         return True
@@ -215,8 +216,8 @@ _TO_ROUTER: tuple[Callable[[World, RouterNode], bool], ...] = (
     _unknown_bytes,
     _older_plan,
     _second_plan(None),
-    _second_plan(rx.ObstacleKind.NO_CAPACITY),
-    _second_plan(rx.ObstacleKind.TOO_LONG),
+    _second_plan(ObstacleKind.NO_CAPACITY),
+    _second_plan(ObstacleKind.TOO_LONG),
     _modest,
 )
 TO_ROUTER = len(_ABOUT_ACTIVE) + len(_TO_ROUTER)

@@ -18,7 +18,7 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.worker import WorkerMachine
+from libs.controller.worker.machine import WorkerMachine
 from libs.simulation.declared import BYTES_PER_TOKEN, FINGERPRINT
 from libs.simulation.schedule import WorkerSpec
 

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from libs.controller import router_events as rx
-from libs.controller.discovery import DiscoveryEffect, Observed
+from libs.controller.discovery import DiscoveryEffect, HeartbeatAccepted
 from libs.controller.protocol import (
     AssignmentId,
     CompletedDelivery,
@@ -19,7 +18,8 @@ from libs.controller.protocol import (
     StatusCode,
     TokensDelivery,
 )
-from libs.controller.router_effects import Deliver, RouterEffect, SendCancel
+from libs.controller.router import events as rx
+from libs.controller.router.effects import Deliver, RouterEffect, SendCancel
 from libs.simulation import declared
 from libs.simulation.ingress import Call
 from libs.simulation.links import Tunnel
@@ -286,7 +286,7 @@ class NewestWord(Invariant):
         word, last = (beat.epoch, beat.sequence), self._heard.get(key, (0, 0))
         newer = word > last and beat.epoch >= self._dialled.get(key, 0)
         right = beat.version == 1 and tunnel.worker == beat.worker and newer
-        believed = any(isinstance(effect, Observed) for effect in effects)
+        believed = any(isinstance(effect, HeartbeatAccepted) for effect in effects)
         if believed and not right:
             raise self.broken(f"{node.name} believed {word} of {beat.worker} after {last} over {tunnel}")
         if right and not believed:

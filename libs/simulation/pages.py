@@ -23,8 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from libs.controller.demand import pages_needed
-from libs.controller.protocol import AssignmentId, Pages
+from libs.controller.protocol import AssignmentId, Pages, pages_needed
 
 
 class State(Enum):

@@ -17,8 +17,8 @@ from libs.controller.facts import FactCache
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import FactKnobs
 from libs.controller.protocol import GenerationRequest, RankedCandidate, Tier
-from libs.controller.router_effects import PlanRequested
-from libs.controller.router_events import Obstacle, ObstacleKind, Plan
+from libs.controller.router.effects import PlanRequested
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from libs.simulation import declared
 
 if TYPE_CHECKING:

@@ -10,8 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from libs.controller import discovery
-from libs.controller import router_events as rx
+from libs.controller.discovery import WorkerUnavailable
 from libs.controller.errors import WireError
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fleet import Fleet
 from libs.controller.inbox import Inbox
 from libs.controller.knobs import DiscoveryKnobs, PolicyKnobs, RouterKnobs
@@ -30,14 +31,11 @@ from libs.controller.protocol import (
     Submission,
     TunnelValue,
 )
-from libs.controller.router import RouterMachine
-from libs.controller.router_effects import (
-    Accepted,
-    Booked,
+from libs.controller.router import events as rx
+from libs.controller.router.effects import (
     CancelTimer,
     CloseRoute,
     Deliver,
-    Measured,
     PlanRequested,
     RecordDecision,
     RouterEffect,
@@ -46,8 +44,8 @@ from libs.controller.router_effects import (
     SetTimer,
     TimerId,
     TimerKind,
-    Unbooked,
 )
+from libs.controller.router.machine import RouterMachine
 from libs.simulation import declared
 from libs.simulation.links import Tunnel
 from libs.simulation.planning import Planner
@@ -133,14 +131,14 @@ class RouterNode:
     def opened(self, tunnel: Tunnel, epoch: int) -> None:
         """A tunnel to a worker is up."""
         self.tunnels[tunnel.number] = tunnel
-        self.obey_discovery(self.registry.opened(tunnel.number, tunnel.worker, self.world.agenda.now, epoch))
+        self.obey_discovery(self.registry.tunnel_opened(tunnel.number, tunnel.worker, self.world.agenda.now, epoch))
 
     def lost(self, tunnel: Tunnel, orderly: bool = False) -> None:
         """This end notices that a tunnel is gone."""
         if self.tunnels.pop(tunnel.number, None) is None or not self.alive:
             return
         tunnel.router_up = False
-        self.obey_discovery(self.registry.closed(tunnel.number, self.world.agenda.now, orderly))
+        self.obey_discovery(self.registry.tunnel_closed(tunnel.number, self.world.agenda.now, orderly))
 
     def receive(self, tunnel: Tunnel, data: bytes) -> None:
         """Bytes arrived on a tunnel."""
@@ -171,7 +169,7 @@ class RouterNode:
                     value = replace(value, usage=replace(value.usage, generated_tokens=0))
                 self.feed(rx.ResultReceived(worker, value))
             case Heartbeat():
-                effects = self.registry.heard(tunnel.number, value, now)
+                effects = self.registry.heartbeat_received(tunnel.number, value, now)
                 self.world.watch.heard(self, tunnel, value, effects)
                 self.obey_discovery(effects)
             case _:
@@ -196,15 +194,15 @@ class RouterNode:
                     self._tell(effect.tunnel, ElectTunnel(effect.term))
                 case discovery.AskSnapshot():
                     self._tell(effect.tunnel, SnapshotRequest())
-                case discovery.Observed():
+                case discovery.HeartbeatAccepted():
                     self.fleet.observe(effect, self.world.agenda.now)
                     beat = effect.heartbeat
-                    told = news(beat, self.machine.awaited)
+                    told = news(beat, self.machine.awaited_prefixes)
                     if told:
                         self.feed(rx.PrefixesReported(beat.worker, beat.epoch, told))
                     if self.machine.waiting and not beat.draining:
                         self.feed(rx.CapacityFreed(max(1, beat.lanes - beat.load.active)))
-                case discovery.Forgotten():
+                case discovery.WorkerRemoved():
                     self.fleet.forget(effect)
                 case discovery.RoutesEnded():
                     for assignment, (tunnel, candidate) in tuple(self.routes.items()):
@@ -214,7 +212,7 @@ class RouterNode:
                                 assignment, candidate.worker, candidate.epoch, "its tunnel was lost"
                             )
                             self.feed(dropped)
-                case rx.WorkerUnavailable():
+                case WorkerUnavailable():
                     self.feed(effect)
 
     def _tell(self, number: int, value: TunnelValue) -> None:
@@ -253,8 +251,8 @@ class RouterNode:
         match effect:
             case Deliver():
                 self.world.to_ingress(self, effect)
-            case Booked() | Accepted() | Unbooked() | Measured():
-                if isinstance(effect, Accepted):
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
+                if isinstance(effect, OfferAccepted):
                     self.world.accepted[effect.assignment.request_id] = self.world.agenda.now
                 self.fleet.account(effect, self.world.agenda.now)
             case SetTimer():

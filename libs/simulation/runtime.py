@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from libs.continuation.chain import CHUNK_TOKENS
-from libs.controller import worker_events as wx
 from libs.controller.protocol import AssignmentId, Offer, Tier, TierTokens
+from libs.controller.worker import events as wx
 from libs.simulation import declared
 from libs.simulation.pages import PagePool, PagesShortError
 from libs.simulation.schedule import Ask, WorkerSpec
@@ -297,7 +297,7 @@ class Runtime:
         # The last drawn token is pending: it is not in the pages.
         if not self._fill(job, job.length + job.drawn - 1):
             return
-        self._tell(wx.TokensDrawn(job.assignment, drawn))
+        self._tell(wx.TokensSampled(job.assignment, drawn))
         if not job.stopping:
             self._decode(job)
 
@@ -342,7 +342,7 @@ class Runtime:
     def _late(self, job: Job) -> wx.WorkerEvent | None:
         """What the iteration that was running at the end had to say: nobody may listen any more."""
         key, turn = job.assignment, job.ticket + job.length + job.assignment.attempt
-        drawn = wx.TokensDrawn(key, (declared.token(job.ask, job.first + job.drawn),))
+        drawn = wx.TokensSampled(key, (declared.token(job.ask, job.first + job.drawn),))
         prefilled = wx.PrefillDone(key, job.length - job.cached)
         said: tuple[wx.WorkerEvent, ...]
         match job.stage if job.stopping or job.stage == "ending" else "":

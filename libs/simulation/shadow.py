@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from libs.controller import router_events as rx
+from libs.controller.discovery import WorkerUnavailable
+from libs.controller.feedback import LoadReleased, OfferAccepted
 from libs.controller.protocol import AssignmentId, Submission, TokensDelivery
-from libs.controller.router import RouterMachine
-from libs.controller.router_effects import (
-    Accepted,
+from libs.controller.router import events as rx
+from libs.controller.router.effects import (
     CancelTimer,
     Deliver,
     PlanRequested,
@@ -24,9 +24,10 @@ from libs.controller.router_effects import (
     SetTimer,
     TimerId,
     TimerKind,
-    Unbooked,
 )
-from libs.controller.router_table import Phase
+from libs.controller.router.machine import RouterMachine
+from libs.controller.router.state import Phase
+from libs.controller.routing.plan import Hold
 
 
 class Weight(Enum):
@@ -61,9 +62,9 @@ class Shadow:
     planned: dict[str, int] = field(default_factory=dict)  # request -> its newest plan
     delivered: dict[int, int] = field(default_factory=dict)  # tokens, by origin
     timers: dict[TimerId, None] = field(default_factory=dict)
-    holds: dict[str, rx.Hold] = field(default_factory=dict)  # request -> why its newest plan would hold it
+    holds: dict[str, Hold] = field(default_factory=dict)  # request -> why its newest plan would hold it
     alone_ms: dict[str, float] = field(default_factory=dict)  # request -> as it was said when it was held first
-    led: dict[TimerId, rx.Hold] = field(default_factory=dict)  # timers of those that are held for a prefix
+    led: dict[TimerId, Hold] = field(default_factory=dict)  # timers of those that are held for a prefix
     dropped: dict[tuple[str, int], None] = field(default_factory=dict)  # processes that lost a route in use
 
     def weigh(self, event: rx.RouterEvent) -> Weight:
@@ -109,7 +110,7 @@ class Shadow:
             case rx.Submitted():
                 taken = event.submission.request.request_id in self.live
                 return Weight.REFUSED if taken else Weight.COUNTS
-            case rx.WorkerUnavailable():
+            case WorkerUnavailable():
                 if self.at(event.worker, event.epoch):
                     return Weight.COUNTS
                 process = (event.worker, event.epoch)
@@ -141,7 +142,7 @@ class Shadow:
                 active = self.active.get(event.assignment.request_id)
             case rx.RequestCancelled() | rx.DeadlineReached():
                 active = self.active.get(event.request_id)
-            case rx.WorkerUnavailable():
+            case WorkerUnavailable():
                 return self.at(event.worker, event.epoch)
             case _:
                 return []
@@ -199,12 +200,12 @@ class Shadow:
                     return f"{key} does not grow"
                 self.attempts[life] = key.attempt
                 self.active[key.request_id] = Active(key, effect.worker, offer.epoch)
-            case Accepted():
+            case OfferAccepted():
                 active = self.active.get(effect.assignment.request_id)
                 if active is None or active.assignment != effect.assignment:
                     return f"{effect.assignment} counts as accepted and is not active"
                 active.answered = True
-            case Unbooked():
+            case LoadReleased():
                 if not self._is_active(effect.assignment):
                     return f"{effect.assignment} ends and is not active"
                 del self.active[effect.assignment.request_id]

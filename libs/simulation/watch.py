@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from libs.controller import router_events as rx
-from libs.controller import worker_events as wx
-from libs.controller.discovery import DiscoveryEffect
+from libs.controller.discovery import DiscoveryEffect, WorkerUnavailable
 from libs.controller.protocol import AssignmentId, Delivery, Heartbeat, Submission, TokensDelivery
-from libs.controller.router_effects import Deliver, PlanRequested, RouterEffect, SendOffer
-from libs.controller.router_table import Phase
-from libs.controller.worker_effects import WorkerEffect
+from libs.controller.router import events as rx
+from libs.controller.router.effects import Deliver, PlanRequested, RouterEffect, SendOffer
+from libs.controller.router.state import Phase
+from libs.controller.worker import events as wx
+from libs.controller.worker.effects import WorkerEffect
 from libs.simulation.ingress import Call
 from libs.simulation.invariants import (
     DeclaredTokens,
@@ -115,7 +115,7 @@ class Watch:
             case rx.DeltaReceived():
                 if weight is Weight.COUNTS and not any(isinstance(effect, Deliver) for effect in effects):
                     raise self.active.broken(f"{event} was not delivered")
-            case rx.WorkerUnavailable():
+            case WorkerUnavailable():
                 for request_id in shadow.led_by((event.worker, event.epoch)):
                     raise self.one_end.broken(f"{request_id} is held for what {event.worker} computed, which is gone")
             case rx.HoldExpired():

@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from libs.continuation import chain as chains
-from libs.controller import worker_events as wx
 from libs.controller.errors import WireError
 from libs.controller.inbox import Inbox
 from libs.controller.knobs import WorkerKnobs
@@ -26,8 +25,8 @@ from libs.controller.protocol import (
     Tier,
     TunnelValue,
 )
-from libs.controller.worker import WorkerMachine
-from libs.controller.worker_effects import (
+from libs.controller.worker import events as wx
+from libs.controller.worker.effects import (
     Drained,
     EmitDelta,
     EmitResult,
@@ -39,6 +38,7 @@ from libs.controller.worker_effects import (
     Stop,
     WorkerEffect,
 )
+from libs.controller.worker.machine import WorkerMachine
 from libs.simulation import declared, heartbeats
 from libs.simulation.heartbeats import Pair
 from libs.simulation.links import Tunnel

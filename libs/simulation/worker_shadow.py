@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from libs.controller import worker_events as wx
 from libs.controller.protocol import AssignmentId, DeclineReason, Offer, ResultStatus
-from libs.controller.worker_effects import (
+from libs.controller.worker import events as wx
+from libs.controller.worker.effects import (
     EmitDelta,
     EmitResult,
     Release,

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from libs.controller.fences import Fence
 from libs.controller.protocol import Heartbeat, Tier, TunnelValue
-from libs.controller.router_effects import Deliver
-from libs.controller.wire import TunnelCodec
+from libs.controller.router.effects import Deliver
+from libs.controller.wire.codec import TunnelCodec
 from libs.simulation import faults, tracing
 from libs.simulation.agenda import Agenda
 from libs.simulation.coverage import Coverage

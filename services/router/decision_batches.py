@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
-from libs.controller.router_effects import Decision
+from libs.controller.router.effects import Decision
 from libs.service.logs import get_logger
 from services.router.clock import now_ms
 from services.router.decision_records import record_of

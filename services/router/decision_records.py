@@ -7,8 +7,8 @@ workers that were to be avoided, what near ties were drawn by. Never a token, a 
 from __future__ import annotations
 
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2
-from libs.controller.router_effects import AttemptRecord, Decision, Outcome
-from libs.controller.wire_fields import to_proto
+from libs.controller.router.effects import AttemptRecord, Decision, Outcome
+from libs.controller.wire.convert import to_proto
 
 _DETAIL = 500
 """Characters kept of a worker's words."""

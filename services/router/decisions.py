@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from libs.controller.router_effects import Decision, RecordDecision
+from libs.controller.router.effects import Decision, RecordDecision
 from libs.service.logs import get_logger
 from services.router.decision_batches import DecisionBatches
 from services.router.metrics import RouterMetrics

@@ -18,16 +18,13 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.inbox import Inbox
 from libs.controller.protocol import AssignmentId
-from libs.controller.router import RouterMachine
-from libs.controller.router_effects import (
-    Accepted,
-    Booked,
+from libs.controller.router.effects import (
     CancelTimer,
     CloseRoute,
     Deliver,
-    Measured,
     PlanRequested,
     RecordDecision,
     RouterEffect,
@@ -36,9 +33,9 @@ from libs.controller.router_effects import (
     SetTimer,
     TimerId,
     TimerKind,
-    Unbooked,
 )
-from libs.controller.router_events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
+from libs.controller.router.events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
+from libs.controller.router.machine import RouterMachine
 from services.router.clock import now_ms
 
 _LATE_S = 0.02
@@ -55,7 +52,7 @@ class Ports:
     close: Callable[[CloseRoute], None]
     deliver: Callable[[Deliver], None]
     record: Callable[[RecordDecision], None]
-    account: Callable[[Booked | Accepted | Unbooked | Measured], None]
+    account: Callable[[LoadAssumed | OfferAccepted | LoadReleased | AttemptMeasured], None]
 
 
 class Interpreter:
@@ -122,7 +119,7 @@ class Interpreter:
                 self._set(effect)
             case CancelTimer():
                 self._unset(effect.timer)
-            case Booked() | Accepted() | Unbooked() | Measured():
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
                 ports.account(effect)
 
     def _set(self, effect: SetTimer) -> None:

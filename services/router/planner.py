@@ -19,8 +19,9 @@ from libs.controller.catalog_facts import Model
 from libs.controller.coverage import covered, from_residency
 from libs.controller.fleet import Fleet
 from libs.controller.protocol import GenerationRequest
-from libs.controller.router_effects import PlanRequested
-from libs.controller.router_events import Obstacle, ObstacleKind, Plan, Planned, RouterEvent
+from libs.controller.router.effects import PlanRequested
+from libs.controller.router.events import Planned, RouterEvent
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from libs.service.logs import get_logger
 from services.router.catalog.chunk_lookup import ChunkLookup
 from services.router.catalog.model_resolver import ModelResolver, ModelUnresolvedError

@@ -17,11 +17,11 @@ from libs.contracts.segue.v1 import router_pb2_grpc
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.facts import FactCache
 from libs.controller.fleet import Fleet
-from libs.controller.router import RouterMachine
-from libs.controller.router_effects import SendOffer
-from libs.controller.router_events import CapacityFreed
-from libs.controller.router_table import Phase
-from libs.controller.wire import TunnelCodec
+from libs.controller.router.effects import SendOffer
+from libs.controller.router.events import CapacityFreed
+from libs.controller.router.machine import RouterMachine
+from libs.controller.router.state import Phase
+from libs.controller.wire.codec import TunnelCodec
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
@@ -130,7 +130,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
         codec,
         interpreter.feed,
         waiting=lambda: machine.waiting,
-        awaited=lambda: machine.awaited,
+        awaited=lambda: machine.awaited_prefixes,
         identify=lambda tunnel, epoch: workers.pool.identify(tunnel, epoch),
         takes=lambda worker: workers.takes(worker),
     )

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.protocol import Candidate, GenerationRequest, RankedCandidate, Tier
-from libs.controller.router_effects import PlanRequested
-from libs.controller.router_events import Obstacle, ObstacleKind, Plan
+from libs.controller.router.effects import PlanRequested
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from libs.pool.knobs import NoCoverage, PoolPolicy
 
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from libs.controller import catalog_facts
-from libs.controller.merging import merge_deltas
+from libs.controller.wire.merging import merge_deltas
 from libs.pool.effects import Notice, Warn
 from libs.pool.hooks import Hooks, Loss, Writer
 from libs.pool.knobs import PoolPolicy

@@ -20,7 +20,7 @@ import asyncio
 import random
 from dataclasses import dataclass, field
 
-from libs.controller.wire import TunnelCodec
+from libs.controller.wire.codec import TunnelCodec
 from libs.service.logs import get_logger
 from libs.tunnel import ChannelFullError, PayloadTooLargeError, Tunnel, TunnelClosedError
 from services.worker.endpoint.interpreter import Interpreter

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from libs.contracts.segue.v1 import catalog_pb2, worker_pb2
 from libs.controller.catalog_facts import Endpoint, Model
 from libs.controller.protocol import Gone, Heartbeat, PrefillCost, Resident, Tier
-from libs.controller.wire_fields import to_proto
+from libs.controller.wire.convert import to_proto
 from services.worker.endpoint.interpreter import Interpreter
 from services.worker.handlers import ComputeMeasurements, LocalChunks, MemoryResidency, TierMeasurements
 from services.worker.pages.pool import PagePool

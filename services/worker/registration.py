@@ -22,7 +22,7 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Endpoint, Model
-from libs.controller.wire_fields import to_proto
+from libs.controller.wire.convert import to_proto
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from libs.contracts.segue.v1 import catalog_pb2
-from libs.controller.discovery import DiscoveryEffect, Observed, Registry
-from libs.controller.protocol import Heartbeat
-from libs.controller.wire_fields import to_proto
-from tests.services.router.harness import eventually
-from tests.services.router.harness import running as router_running
 from tests.services.worker.harness import EPOCH
 from tests.services.worker.harness import running as worker_running
+
+from libs.contracts.segue.v1 import catalog_pb2
+from libs.controller.discovery import DiscoveryEffect, HeartbeatAccepted, Registry
+from libs.controller.protocol import Heartbeat
+from libs.controller.wire.convert import to_proto
+from tests.services.router.harness import eventually
+from tests.services.router.harness import running as router_running
 from tests.support.fault_proxy import FaultProxy
 
 LOSSES = 4
@@ -23,12 +24,12 @@ class Listener:
 
     def __init__(self, registry: Registry) -> None:
         self.beats: list[tuple[int, Heartbeat, bool]] = []
-        self._heard = registry.heard
-        registry.heard = self.heard  # type: ignore[method-assign]
+        self._heard = registry.heartbeat_received
+        registry.heartbeat_received = self.heard  # type: ignore[method-assign]
 
     def heard(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> Sequence[DiscoveryEffect]:
         effects = self._heard(tunnel, heartbeat, now_ms)
-        self.beats.append((tunnel, heartbeat, any(isinstance(effect, Observed) for effect in effects)))
+        self.beats.append((tunnel, heartbeat, any(isinstance(effect, HeartbeatAccepted) for effect in effects)))
         return effects
 
     def tunnels(self) -> list[int]:

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from libs.continuation import chain as chains
 from libs.controller import candidates
 from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
-from libs.controller.discovery import Observed
+from libs.controller.discovery import HeartbeatAccepted
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import (
@@ -31,7 +32,6 @@ from libs.controller.protocol import (
     Usage,
 )
 from libs.controller.residency import bits
-from libs.controller.router_effects import Accepted, Booked, Measured, Unbooked
 from libs.simulation.traces.costs import Costs, TierSet, Transfer
 from libs.simulation.traces.recorded import BLOCK_TOKENS, Recorded
 from libs.simulation.traces.routing import Factors, Policy, Sample
@@ -103,7 +103,7 @@ class Segue(Policy):
         self._most = _KEPT
         for number in range(workers):
             first = Sample(number, 0.0, 0.0, 0, 0, 0, UNCHANGED, UNCHANGED, UNCHANGED, (), Factors())
-            self.fleet.observe(Observed(self._heartbeat(first), True, True), 0.0)
+            self.fleet.observe(HeartbeatAccepted(self._heartbeat(first), True, True), 0.0)
 
     def choose(self, number: int, request: Recorded, now: float) -> int:
         name = f"{self._seed}-{number}"
@@ -125,8 +125,8 @@ class Segue(Policy):
         plan = candidates.plan(asked, (entry,), self.fleet, now, first=1)
         best = plan.ranked[0].candidate
         assignment = AssignmentId(name, 1)
-        self.fleet.account(Booked(assignment, best), now)
-        self.fleet.account(Accepted(assignment), now + 2 * self._costs.hop_ms)
+        self.fleet.account(LoadAssumed(assignment, best), now)
+        self.fleet.account(OfferAccepted(assignment), now + 2 * self._costs.hop_ms)
         self._chosen[number] = best
         return self._numbers[best.worker]
 
@@ -139,7 +139,7 @@ class Segue(Policy):
             block = self._blocks[number]
             if block.disks & bit:
                 block.disks ^= bit
-        self.fleet.observe(Observed(self._heartbeat(sample), False, True), now)
+        self.fleet.observe(HeartbeatAccepted(self._heartbeat(sample), False, True), now)
 
     def finished(self, worker: int, job: Job, now: float) -> None:
         chosen = self._chosen.pop(job.number)
@@ -152,8 +152,8 @@ class Segue(Policy):
             first_token_ms=job.first_ms - job.prefilled_ms,
             ttft_ms=job.first_ms - job.arrived_ms,
         )
-        self.fleet.account(Measured(chosen, Usage(), timings), now)
-        self.fleet.account(Unbooked(AssignmentId(f"{self._seed}-{job.number}", 1)), now)
+        self.fleet.account(AttemptMeasured(chosen, Usage(), timings), now)
+        self.fleet.account(LoadReleased(AssignmentId(f"{self._seed}-{job.number}", 1)), now)
 
     # --- as the wire and the catalog would say it ---
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from libs.controller.errors import WireError
-from libs.controller.merging import merge_deliveries
 from libs.controller.protocol import CancelRequest, Delivery, Submission, TokensDelivery
-from libs.controller.wire import AttachCodec
+from libs.controller.wire.codec import AttachCodec
+from libs.controller.wire.merging import merge_deliveries
 from libs.service.logs import get_logger
 from libs.tunnel import (
     Carrier,

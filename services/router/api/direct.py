@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from libs.controller.merging import joined
 from libs.controller.protocol import Delivery
+from libs.controller.wire.merging import merge_token_deliveries
 
 
 class DirectSink:
@@ -21,7 +21,7 @@ class DirectSink:
 
     def deliver(self, delivery: Delivery) -> None:
         """See Sink."""
-        merged = joined(self._waiting[-1], delivery) if self._waiting else None
+        merged = merge_token_deliveries(self._waiting[-1], delivery) if self._waiting else None
         if merged is not None:
             self._waiting[-1] = merged
         else:

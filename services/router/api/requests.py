@@ -26,8 +26,8 @@ from libs.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from libs.controller.router_effects import Deliver
-from libs.controller.router_events import RequestCancelled, RouterEvent, Submitted
+from libs.controller.router.effects import Deliver
+from libs.controller.router.events import RequestCancelled, RouterEvent, Submitted
 from services.router.metrics import RouterMetrics
 from services.router.tracing import RequestSpans
 

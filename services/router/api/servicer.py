@@ -22,11 +22,11 @@ from libs.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from libs.controller.router import RouterMachine
-from libs.controller.router_events import RequestCancelled, RouterEvent
-from libs.controller.router_table import Phase
-from libs.controller.wire import delivery_to_proto
-from libs.controller.wire_fields import from_proto
+from libs.controller.router.events import RequestCancelled, RouterEvent
+from libs.controller.router.machine import RouterMachine
+from libs.controller.router.state import Phase
+from libs.controller.wire.codec import delivery_to_proto
+from libs.controller.wire.convert import from_proto
 from libs.service.errors import ServiceError
 from services.router.api import views
 from services.router.api.direct import DirectSink

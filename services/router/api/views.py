@@ -11,7 +11,7 @@ from libs.controller.candidates import Variant
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.discovery import Registry, WorkerRecord
 from libs.controller.fleet import Fleet
-from libs.controller.wire_fields import to_proto
+from libs.controller.wire.convert import to_proto
 from services.router.clock import now_ms
 from services.router.planner import Explanation
 
@@ -73,7 +73,7 @@ def _worker(name: str, endpoint: Endpoint | None, record: WorkerRecord | None, f
     if record is not None:
         status.tunnels = len(record.tunnels)
         status.resident = fleet.index.count(name)
-        status.heartbeat_age_ms = max(0, round(now_ms() - record.heard_ms))
+        status.heartbeat_age_ms = max(0, round(now_ms() - record.last_heartbeat_ms))
         if record.heartbeat is not None:
             heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=()))
             assert isinstance(heartbeat, worker_pb2.Heartbeat)

@@ -21,7 +21,7 @@ from libs.controller.candidates import Variant
 from libs.controller.catalog_facts import Node
 from libs.controller.facts import FactCache
 from libs.controller.protocol import GenerationRequest
-from libs.controller.wire_fields import from_proto
+from libs.controller.wire.convert import from_proto
 from libs.service.logs import get_logger
 from services.router.clock import Spawn, now_ms
 from services.router.metrics import RouterMetrics

@@ -16,7 +16,7 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Model
-from libs.controller.wire_fields import from_proto
+from libs.controller.wire.convert import from_proto
 from libs.service.logs import get_logger
 from services.router.clock import Spawn
 

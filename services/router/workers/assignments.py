@@ -38,9 +38,9 @@ from libs.controller.protocol import (
     TraceContext,
     TunnelValue,
 )
-from libs.controller.router_effects import CloseRoute, SendCancel, SendOffer
-from libs.controller.router_events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
-from libs.controller.wire import TunnelCodec
+from libs.controller.router.effects import CloseRoute, SendCancel, SendOffer
+from libs.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
+from libs.controller.wire.codec import TunnelCodec
 from libs.pool.errors import GoDirectError, PoolError
 from libs.service.logs import get_logger
 from libs.tunnel import (

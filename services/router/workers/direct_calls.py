@@ -13,7 +13,7 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2, worker_pb2, worker_pb2_grpc
 from libs.controller.protocol import DeclineReason, Delta, Offer, OfferReply, Result
-from libs.controller.wire_fields import from_proto, to_proto
+from libs.controller.wire.convert import from_proto, to_proto
 from libs.service.channel import open_channel
 from libs.service.errors import read_error
 from libs.service.transport import Transport

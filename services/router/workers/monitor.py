@@ -22,18 +22,20 @@ from libs.controller.discovery import (
     AskSnapshot,
     DiscoveryEffect,
     Elect,
-    Forgotten,
-    Observed,
+    HeartbeatAccepted,
+    Loss,
     RoutesEnded,
     WorkerRecord,
+    WorkerRemoved,
+    WorkerUnavailable,
 )
 from libs.controller.errors import WireError
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import DiscoveryKnobs
 from libs.controller.prefix_holds import news
 from libs.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from libs.controller.router_events import CapacityFreed, Loss, PrefixesReported, RouterEvent, WorkerUnavailable
-from libs.controller.wire import TunnelCodec
+from libs.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent
+from libs.controller.wire.codec import TunnelCodec
 from libs.service.logs import get_logger
 from libs.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from services.router.clock import now_ms
@@ -95,13 +97,13 @@ class WorkerMonitor:
         if record is not None and record.epoch > epoch and address in self._addresses(record):
             epoch = record.epoch  # the map is behind
         self._tunnels[tunnel.tunnel_id] = _Known(tunnel, worker, address)
-        self._obey(self.registry.opened(tunnel.tunnel_id, worker, now_ms(), epoch))
+        self._obey(self.registry.tunnel_opened(tunnel.tunnel_id, worker, now_ms(), epoch))
         self._infer(worker)
 
     def lost(self, tunnel: Tunnel, orderly: bool) -> None:
         """It is gone."""
         self._tunnels.pop(tunnel.tunnel_id, None)
-        self._obey(self.registry.closed(tunnel.tunnel_id, now_ms(), orderly))
+        self._obey(self.registry.tunnel_closed(tunnel.tunnel_id, now_ms(), orderly))
 
     def control(self, tunnel: Tunnel, payload: bytes) -> None:
         """A message on the control route."""
@@ -111,7 +113,7 @@ class WorkerMonitor:
             log.warning("control message refused", peer=tunnel.peer, reason=error.reason)
             return
         if isinstance(value, Heartbeat):
-            self._obey(self.registry.heard(tunnel.tunnel_id, value, now_ms()))
+            self._obey(self.registry.heartbeat_received(tunnel.tunnel_id, value, now_ms()))
             self._infer(value.worker)
             self.order.heard(value.worker)
         else:
@@ -136,9 +138,9 @@ class WorkerMonitor:
                     self._tell(effect.tunnel, ElectTunnel(effect.term))
                 case AskSnapshot():
                     self._tell(effect.tunnel, SnapshotRequest())
-                case Observed():
+                case HeartbeatAccepted():
                     self._observe(effect)
-                case Forgotten():
+                case WorkerRemoved():
                     self.fleet.forget(effect)
                 case RoutesEnded():
                     pass  # each of them says so itself
@@ -150,7 +152,7 @@ class WorkerMonitor:
                     say("worker unavailable", worker=effect.worker, epoch=effect.epoch, reason=effect.loss.value)
                     self._feed(effect)
 
-    def _observe(self, observed: Observed) -> None:
+    def _observe(self, observed: HeartbeatAccepted) -> None:
         self.fleet.observe(observed, now_ms())
         heartbeat = observed.heartbeat
         told = news(heartbeat, self._awaited())
@@ -170,7 +172,7 @@ class WorkerMonitor:
         addresses = self._addresses(record)
         for number, known in self._tunnels.items():
             if known.worker == worker and not known.epoch and known.address in addresses:
-                self._obey(self.registry.joined(number, record.epoch))
+                self._obey(self.registry.rebind_tunnel(number, record.epoch))
         for number in record.tunnels:
             known = self._tunnels[number]
             if known.epoch != record.epoch:

@@ -14,9 +14,9 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 
 from libs.controller.errors import WireError
-from libs.controller.merging import merge_deltas
 from libs.controller.protocol import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
-from libs.controller.wire import TunnelCodec
+from libs.controller.wire.codec import TunnelCodec
+from libs.controller.wire.merging import merge_deltas
 from libs.service.logs import get_logger
 from libs.supervision import spawn
 from libs.tunnel import (

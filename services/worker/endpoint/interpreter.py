@@ -26,8 +26,7 @@ from libs.continuation.tenancy import owner
 from libs.controller.fences import Fence
 from libs.controller.knobs import WorkerKnobs
 from libs.controller.protocol import AssignmentId, Cancel, DeclineReason, Load, Offer, OfferReply, Pages, Result, Tier
-from libs.controller.worker import WorkerMachine
-from libs.controller.worker_effects import (
+from libs.controller.worker.effects import (
     Drained,
     EmitDelta,
     EmitResult,
@@ -39,7 +38,7 @@ from libs.controller.worker_effects import (
     Stop,
     WorkerEffect,
 )
-from libs.controller.worker_events import (
+from libs.controller.worker.events import (
     CancelReceived,
     DrainExpired,
     DrainRequested,
@@ -52,11 +51,11 @@ from libs.controller.worker_events import (
     ReservationRefused,
     Restarted,
     RunFailed,
-    TokensDrawn,
+    TokensSampled,
     TunnelLost,
     WorkerEvent,
 )
-from libs.controller.worker_table import Phase
+from libs.controller.worker.machine import Phase, WorkerMachine
 from libs.service.logs import get_logger
 from libs.supervision import report_crash
 from services.worker.endpoint.outlets import Outlet
@@ -353,7 +352,7 @@ class Interpreter(AbstractAsyncContextManager["Interpreter"]):
                     self._feed(PrefillDone(assignment, event.computed, event.drawing_ms, event.behind_ms))
                 case JobTokens():
                     self._offer_ranges(assignment, self.pool.progress(assignment, event.tokens))
-                    self._feed(TokensDrawn(assignment, event.tokens, event.logprobs))
+                    self._feed(TokensSampled(assignment, event.tokens, event.logprobs))
                 case JobEnded():
                     self._ended(event)
 

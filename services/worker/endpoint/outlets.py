@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from libs.contracts.segue.v1 import worker_pb2
-from libs.controller.merging import extend_delta
 from libs.controller.protocol import Delta, OfferReply, Result
-from libs.controller.wire import TunnelCodec
-from libs.controller.wire_fields import to_proto
+from libs.controller.wire.codec import TunnelCodec
+from libs.controller.wire.convert import to_proto
+from libs.controller.wire.merging import extend_delta
 from libs.tunnel import CloseReason, PayloadTooLargeError, Route, RouteClosedError
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from libs.continuation.tenancy import owner
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Offer, Tier, TierTokens
-from libs.controller.worker_events import Quiesced, RestoreDone, RestoreFailed, WorkerEvent
+from libs.controller.worker.events import Quiesced, RestoreDone, RestoreFailed, WorkerEvent
 from libs.service import telemetry
 from libs.service.logs import get_logger
 from libs.supervision import spawn

@@ -13,7 +13,7 @@ from libs.contracts.segue.v1 import worker_pb2 as pb
 from libs.contracts.segue.v1 import worker_pb2_grpc
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
-from libs.controller.wire_fields import from_proto
+from libs.controller.wire.convert import from_proto
 from services.worker.endpoint.draining import Draining
 from services.worker.endpoint.errors import (
     DeclinedError,

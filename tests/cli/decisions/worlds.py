@@ -21,7 +21,7 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.router_effects import AttemptRecord, Decision, Outcome
+from libs.controller.router.effects import AttemptRecord, Decision, Outcome
 from services.router.decision_records import record_of
 from tests.libs.controller.world import MODEL, a_request, heartbeat, observe, random_world
 

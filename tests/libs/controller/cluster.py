@@ -10,11 +10,9 @@ import random
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
-from libs.controller import router_effects as fx
-from libs.controller import router_events as rx
-from libs.controller import worker_effects as wfx
-from libs.controller import worker_events as wx
 from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.discovery import Loss, WorkerUnavailable
+from libs.controller.feedback import LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fences import Fence
 from libs.controller.knobs import RouterKnobs, WorkerKnobs
 from libs.controller.protocol import (
@@ -39,9 +37,14 @@ from libs.controller.protocol import (
     TokenLogprobs,
     TokensDelivery,
 )
-from libs.controller.router import RouterMachine
-from libs.controller.wire import TunnelCodec
-from libs.controller.worker import WorkerMachine
+from libs.controller.router import effects as fx
+from libs.controller.router import events as rx
+from libs.controller.router.machine import RouterMachine
+from libs.controller.routing.plan import Hold, Obstacle, ObstacleKind, Plan
+from libs.controller.wire.codec import TunnelCodec
+from libs.controller.worker import effects as wfx
+from libs.controller.worker import events as wx
+from libs.controller.worker.machine import WorkerMachine
 
 FINGERPRINT = "f" * 64
 CONTEXT = 64
@@ -136,10 +139,10 @@ class Cluster:
         machine = WorkerMachine(self.epochs, {FINGERPRINT: CONTEXT}, self.worker_knobs, fence=self.worker_fence)
         self.workers[name] = SimWorker(name, machine, tunnel=self.tunnels)
 
-    def kill(self, name: str, loss: rx.Loss = rx.Loss.PROCESS) -> None:
+    def kill(self, name: str, loss: Loss = Loss.PROCESS) -> None:
         epoch = self.workers[name].machine.epoch
         self.start(name)
-        self.feed(rx.WorkerUnavailable(name, epoch, loss))
+        self.feed(WorkerUnavailable(name, epoch, loss))
 
     def refuses(self, worker: SimWorker, event: wx.WorkerEvent) -> None:
         assert worker.machine.handle(event, self.now) == [], f"{event} caused something"
@@ -186,11 +189,11 @@ class Cluster:
         if worker.drained and not worker.outbox:
             epoch = worker.machine.epoch
             self.start(name)
-            self.feed(rx.WorkerUnavailable(name, epoch, rx.Loss.RETIRED))
+            self.feed(WorkerUnavailable(name, epoch, Loss.RETIRED))
 
     def silence(self, name: str) -> None:
         """The router gives up on a worker that is alive: it goes on computing and talking."""
-        self.feed(rx.WorkerUnavailable(name, self.workers[name].machine.epoch, rx.Loss.SILENCE))
+        self.feed(WorkerUnavailable(name, self.workers[name].machine.epoch, Loss.SILENCE))
 
     def break_tunnel(self, name: str) -> None:
         worker = self.workers[name]
@@ -280,7 +283,7 @@ class Cluster:
             count = min(self.rng.randint(1, 2), job.offer.request.max_new_tokens - job.drawn)
             job.drawn += count
             drawn = tuple(declared_token(chosen.request_id, start + i) for i in range(count))
-            self.work(worker, wx.TokensDrawn(chosen, drawn))
+            self.work(worker, wx.TokensSampled(chosen, drawn))
         return True
 
     def _prefill(self, worker: SimWorker, job: Job, length: int) -> None:
@@ -390,12 +393,12 @@ class Cluster:
                     self._deliver(effect)
                 case fx.RecordDecision():
                     self.decisions.append(effect.decision)
-                case fx.Accepted():
+                case OfferAccepted():
                     self.offered.discard(effect.assignment)
-                case fx.Booked():
+                case LoadAssumed():
                     assert effect.assignment not in self.booked
                     self.booked.add(effect.assignment)
-                case fx.Unbooked():
+                case LoadReleased():
                     self.booked.remove(effect.assignment)
                     self.offered.discard(effect.assignment)
                     del self.active[effect.assignment]
@@ -440,13 +443,13 @@ class Cluster:
         wanted = self.plans.pop(self.rng.randrange(len(self.plans)))
         chance = self.rng.random()
         options = self.candidates(wanted.avoid, wanted.request.processed) if chance > 0.15 else ()
-        kind = rx.ObstacleKind.TOO_LONG if chance < 0.01 else rx.ObstacleKind.NO_CAPACITY
-        obstacle = None if options else rx.Obstacle(kind, "no room")
-        plan = rx.Plan(options, (), obstacle, leads=self.rng.random() < 0.3)
+        kind = ObstacleKind.TOO_LONG if chance < 0.01 else ObstacleKind.NO_CAPACITY
+        obstacle = None if options else Obstacle(kind, "no room")
+        plan = Plan(options, (), obstacle, leads=self.rng.random() < 0.3)
         if options and self.rng.random() < 0.2 and (wanted.herd is None or wanted.herd.patience_ms > 0):
             leader = options[0].candidate
             processes = ((leader.worker, leader.epoch),)
-            plan = replace(plan, hold=rx.Hold("ab", 256, processes, 40.0, 100.0))
+            plan = replace(plan, hold=Hold("ab", 256, processes, 40.0, 100.0))
         self.feed(rx.Planned(wanted.request_id, wanted.plan_id, plan))
         return True
 
@@ -482,7 +485,7 @@ class Cluster:
         name = self.rng.choice(sorted(self.workers))
         match self.rng.randrange(15):
             case 0:
-                self.kill(name, self.rng.choice(list(rx.Loss)))
+                self.kill(name, self.rng.choice(list(Loss)))
             case 1:
                 self.break_tunnel(name)
             case 2:
@@ -517,7 +520,7 @@ class Cluster:
             case 12:
                 if self.wanted:
                     request_id = self.rng.choice(sorted(self.wanted))
-                    stale = rx.Plan(obstacle=rx.Obstacle(rx.ObstacleKind.TOO_LONG, "stale"))
+                    stale = Plan(obstacle=Obstacle(ObstacleKind.TOO_LONG, "stale"))
                     self.feed(rx.Planned(request_id, self.wanted[request_id] - 1, stale))
             case 13:
                 worker = self.workers[name]
@@ -530,7 +533,7 @@ class Cluster:
                 self.feed(rx.CapacityFreed(self.rng.randint(1, 3)))
             case 14:
                 epoch = self.workers[name].machine.epoch
-                self.feed(rx.PrefixesReported(name, epoch, tuple(self.router.awaited)))
+                self.feed(rx.PrefixesReported(name, epoch, tuple(self.router.awaited_prefixes)))
 
     def settle(self) -> None:
         """Runs to the end: every message delivered, every wait ended by its deadline."""
@@ -551,7 +554,7 @@ class Cluster:
             raise AssertionError("does not settle")
         for key in self.submitted:
             assert len(self.terminals[key]) == 1, f"{key} has {len(self.terminals[key])} terminal deliveries"
-        assert len(self.router) == self.router.waiting == self.router.held == len(self.router.awaited) == 0
+        assert len(self.router) == self.router.waiting == self.router.held == len(self.router.awaited_prefixes) == 0
         assert not self.booked and not self.timers
         for worker in self.workers.values():
             assert not worker.reserved and len(worker.machine) == 0, f"{worker.name} still holds pages"

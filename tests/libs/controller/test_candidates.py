@@ -16,7 +16,7 @@ from libs.controller.catalog_facts import Chunk, LayerGroup
 from libs.controller.knobs import POLICY_KNOBS
 from libs.controller.policy import decode_cost, prefill_cost
 from libs.controller.protocol import Load, Pages, PrefillCost, Resident, Tier, TierCost
-from libs.controller.router_events import ObstacleKind, Plan
+from libs.controller.routing.plan import ObstacleKind, Plan
 from tests.libs.controller.world import (
     FULL,
     MODEL,

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller import router_table, worker_table
 from libs.controller.errors import ControllerBugError
 from libs.controller.fences import Fence, FenceName, RouterFence, WorkerFence
 from libs.controller.knobs import RouterKnobs, WorkerKnobs
 from libs.controller.protocol import CompletedDelivery
+from libs.controller.router import machine as router_table
+from libs.controller.worker import machine as worker_table
 from tests.libs.controller import cluster
 from tests.support.hash_seeds import printed
 
@@ -92,7 +93,7 @@ def test_a_missing_guard_is_noticed(name: FenceName) -> None:
 
 
 def test_the_checker_notices_a_wrong_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    from libs.controller.router_state import RequestState
+    from libs.controller.router.state import RequestState
 
     monkeypatch.setattr(RequestState, "delivered", property(lambda self: len(self.generated)))
     with pytest.raises(AssertionError):

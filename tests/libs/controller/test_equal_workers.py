@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 
 from libs.controller import candidates
-from libs.controller.discovery import Observed
+from libs.controller.discovery import HeartbeatAccepted
+from libs.controller.feedback import AttemptMeasured
 from libs.controller.fleet import Fleet
 from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, Tier, Timings, Usage
-from libs.controller.router_effects import Measured
 from tests.libs.controller.world import MODEL, a_request, heartbeat
 
 WORKERS = [f"w{number:02}" for number in range(40)]
@@ -28,7 +28,7 @@ def chosen(seed: int, slow: str = "", requests: int = 80) -> Counter[str]:
                 "prefill": (PrefillCost(1 << 20, TOKEN_MS * draw.uniform(0.7, 1.3)),),
                 "decode": (DecodeCost(8, STEP_MS * draw.uniform(0.7, 1.3)),),
             }
-            fleet.observe(Observed(heartbeat(worker, **costs), False, True), float(turn))
+            fleet.observe(HeartbeatAccepted(heartbeat(worker, **costs), False, True), float(turn))
     for worker in WORKERS:
         view, speed = fleet.view(worker), 1.5 if worker == slow else 1.0
         assert view is not None
@@ -45,7 +45,7 @@ def chosen(seed: int, slow: str = "", requests: int = 80) -> Counter[str]:
             )
             measured = tokens * TOKEN_MS * speed * draw.uniform(0.85, 1.25)
             timings = Timings(0.0, 0.0, measured, STEP_MS * draw.choice([1, 1, 1, 3]))
-            fleet.account(Measured(said, Usage(), timings), 30.0)
+            fleet.account(AttemptMeasured(said, Usage(), timings), 30.0)
     found = Counter[str]()
     for number in range(requests):
         tokens = tuple(range(number * 7_000, (number + 1) * 7_000))  # one that begins as another goes where that went

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.fair_queue import FairQueue, Refusal, Waiter
+from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
 
 
 def waiter(key: str, tenant: str = "t", arrival: int = 0, priority: int = 0, cost: float = 1.0, **kw: bool) -> Waiter:

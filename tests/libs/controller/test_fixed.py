@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from libs.controller import candidates
 from libs.controller.candidates import variant
-from libs.controller.discovery import Observed
+from libs.controller.discovery import HeartbeatAccepted
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fixed import NOTHING, Beyond, FixedCosts, first_ms, part_of
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import POLICY_KNOBS
@@ -29,7 +30,6 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.router_effects import Accepted, Booked, Measured, Unbooked
 from tests.libs.controller.world import MODEL, a_request, fixed_ms, heartbeat, observe
 
 F = MODEL.fingerprint
@@ -171,9 +171,9 @@ def test_what_was_predicted_with_it_teaches_no_more_of_it() -> None:
     for number in range(60):
         assignment = AssignmentId(f"r{number}", 1)
         one = replace(ONE, first_token_ms=first_ms(5.0, fleet.fixed.of(F)[Tier.GPU]))
-        fleet.account(Booked(assignment, one), float(number))
-        fleet.account(Measured(one, Usage(), Timings(0.0, 0.0, 4.0, 17.0), 0.0, assignment), float(number))
-        fleet.account(Unbooked(assignment), float(number))
+        fleet.account(LoadAssumed(assignment, one), float(number))
+        fleet.account(AttemptMeasured(one, Usage(), Timings(0.0, 0.0, 4.0, 17.0), 0.0, assignment), float(number))
+        fleet.account(LoadReleased(assignment), float(number))
     assert fleet.fixed.of(F)[Tier.GPU] == pytest.approx(12.0, rel=0.02)
 
 
@@ -187,24 +187,24 @@ def test_own_assignments_are_lanes_from_offer_to_end_and_those_of_others_as_hear
     first, second = AssignmentId("r", 1), AssignmentId("s", 1)
     fleet = observe(Fleet(), heartbeat("w", load=Load(0.0, active=2)))
     assert lanes(fleet) == 2
-    fleet.account(Booked(first, ONE), 1.0)
+    fleet.account(LoadAssumed(first, ONE), 1.0)
     assert lanes(fleet) == 3
     fleet.replied("w", OfferReply(first, 1, True, load=Load(0.0, active=3)), 2.0)
-    fleet.account(Accepted(first), 2.0)
+    fleet.account(OfferAccepted(first), 2.0)
     assert lanes(fleet) == 3, "the reply counts the assignment itself"
-    fleet.account(Booked(second, ONE), 3.0)
-    fleet.account(Unbooked(second), 4.0)
-    fleet.observe(Observed(heartbeat("w", sequence=2, load=Load(0.0, active=3)), False, True), 30.0)
+    fleet.account(LoadAssumed(second, ONE), 3.0)
+    fleet.account(LoadReleased(second), 4.0)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", sequence=2, load=Load(0.0, active=3)), False, True), 30.0)
     assert lanes(fleet) == 3
-    fleet.observe(Observed(heartbeat("w", sequence=3, load=Load(0.0, active=1)), False, True), 60.0)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", sequence=3, load=Load(0.0, active=1)), False, True), 60.0)
     assert lanes(fleet) == 1, "the others have ended"
-    fleet.account(Unbooked(first), 70.0)
-    fleet.account(Unbooked(first), 70.0)
+    fleet.account(LoadReleased(first), 70.0)
+    fleet.account(LoadReleased(first), 70.0)
     assert lanes(fleet) == 0
-    fleet.account(Booked(first, ONE), 80.0)
-    fleet.observe(Observed(heartbeat("w", epoch=2), True, True), 90.0)
+    fleet.account(LoadAssumed(first, ONE), 80.0)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", epoch=2), True, True), 90.0)
     assert lanes(fleet) == 0, "another process"
-    fleet.account(Unbooked(first), 91.0)
+    fleet.account(LoadReleased(first), 91.0)
 
 
 def test_beside_lanes_a_request_waits_for_half_a_step_and_shares_the_next() -> None:
@@ -212,12 +212,12 @@ def test_beside_lanes_a_request_waits_for_half_a_step_and_shares_the_next() -> N
     request = a_request(200)
     entry = variant(MODEL, request)
     found = [candidates.plan(request, (entry,), fleet, 0.0).ranked[0].candidate]
-    fleet.account(Booked(AssignmentId("o", 1), replace(ONE, compute_tokens=0)), 0.0)
+    fleet.account(LoadAssumed(AssignmentId("o", 1), replace(ONE, compute_tokens=0)), 0.0)
     found.append(candidates.plan(request, (entry,), fleet, 500.0).ranked[0].candidate)
     assert [one.queue_ms for one in found] == [0.0, 5.0] and [one.first_token_ms for one in found] == [10.0, 24.0]
     # A prompt of one iteration is not stretched: the lanes' step in it is the first token's.
     assert [one.prefill_ms_per_token for one in found] == [1.0, pytest.approx(1.0 + 15 * 10.0 / 8_192)]
-    fleet.account(Unbooked(AssignmentId("o", 1)), 501.0)
+    fleet.account(LoadReleased(AssignmentId("o", 1)), 501.0)
     assert candidates.plan(request, (entry,), fleet, 502.0).ranked[0].candidate == found[0]
 
 

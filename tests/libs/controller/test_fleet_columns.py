@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from libs.controller import candidates, residency, smoothing
 from libs.controller.bounds import _mixed
 from libs.controller.candidates import Variant, variant
-from libs.controller.discovery import Forgotten, Observed
+from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
+from libs.controller.feedback import LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
 from libs.controller.policy import band_ms, mixed
@@ -30,8 +31,7 @@ from libs.controller.protocol import (
     TierCost,
 )
 from libs.controller.residency import ResidencyIndex
-from libs.controller.router_effects import Accepted, Booked, Unbooked
-from libs.controller.router_events import Plan
+from libs.controller.routing.plan import Plan
 from libs.controller.table import Table
 from libs.controller.ways import Ways
 from tests.libs.controller.world import (
@@ -118,12 +118,12 @@ def test_columns_that_only_moved_are_those_that_would_be_written() -> None:
     booked: list[AssignmentId] = []
     for number in range(200):
         if booked and draw.random() < 0.4:
-            fleet.account(Unbooked(booked.pop(draw.randrange(len(booked)))), float(number))
+            fleet.account(LoadReleased(booked.pop(draw.randrange(len(booked)))), float(number))
         else:
             best = candidates.plan(request, (entry,), fleet, float(number)).ranked
             if best:
                 booked.append(AssignmentId(f"b{number}", 1))
-                fleet.account(Booked(booked[-1], draw.choice(best).candidate), float(number))
+                fleet.account(LoadAssumed(booked[-1], draw.choice(best).candidate), float(number))
         moved = fleet.table()
         for worker, view in fleet.views().items():
             slot = fleet.index.slot_of(worker)
@@ -194,7 +194,7 @@ def test_a_queue_drains_while_nothing_is_heard() -> None:
     ranked = candidates.plan(request, (variant(MODEL, request),), fleet, 1_060.0).ranked
     assert ranked[0].candidate.queue_ms == 40.0
     # What is booked when the worker has long been idle takes its own time from then on.
-    fleet.account(Booked(AssignmentId("r", 1), ranked[0].candidate), 2_000.0)
+    fleet.account(LoadAssumed(AssignmentId("r", 1), ranked[0].candidate), 2_000.0)
     assert view.queue_ms(2_000.0) == pytest.approx(600.0)
 
 
@@ -203,11 +203,11 @@ def test_what_was_just_assigned_is_on_its_way_there() -> None:
     first, second = a_request(1_100, name="a"), a_request(1_100, name="b")
     entry = variant(MODEL, first)
     best = plan(fleet, first, entry).ranked[0].candidate
-    fleet.account(Booked(AssignmentId("a", 1), best), 0.0)
+    fleet.account(LoadAssumed(AssignmentId("a", 1), best), 0.0)
     found = {(one.candidate.worker, one.candidate.tier): one.candidate for one in plan(fleet, second, entry).ranked}
     coming = found[best.worker, Tier.INFLIGHT]
     assert coming.cached_tokens == 1_024 and coming.load_ms == pytest.approx(1_024.0)
-    fleet.account(Unbooked(AssignmentId("a", 1)), 5.0)
+    fleet.account(LoadReleased(AssignmentId("a", 1)), 5.0)
     assert not fleet.index.assumed
     assert {one.candidate.tier for one in plan(fleet, second, entry).ranked} == {Tier.NONE}
 
@@ -218,15 +218,15 @@ def test_only_a_heartbeat_says_what_is_still_on_its_way() -> None:
     first, second = a_request(1_100, name="a"), a_request(1_100, name="b")
     entry, assignment, other = variant(MODEL, first), AssignmentId("a", 1), AssignmentId("x", 1)
     best = plan(fleet, first, entry).ranked[0].candidate
-    fleet.account(Booked(assignment, best), 0.0)
+    fleet.account(LoadAssumed(assignment, best), 0.0)
     fleet.replied(best.worker, OfferReply(assignment, best.epoch, True), 1.0)
-    fleet.account(Accepted(assignment), 1.0)
+    fleet.account(OfferAccepted(assignment), 1.0)
     fleet.replied(best.worker, OfferReply(other, best.epoch, False, load=Load(900.0)), 200.0)
     view = fleet.view(best.worker)
     assert view is not None and view.queue_ms(200.0) == 900.0 and not view.booked_pages, "its counts contain it"
     tiers = {one.candidate.tier for one in plan(fleet, second, entry).ranked if one.candidate.worker == best.worker}
     assert tiers == {Tier.NONE, Tier.INFLIGHT}
-    fleet.observe(Observed(heartbeat(best.worker, sequence=2), False, True), 201.0)
+    fleet.observe(HeartbeatAccepted(heartbeat(best.worker, sequence=2), False, True), 201.0)
     assert not fleet.index.assumed
     assert {one.candidate.tier for one in plan(fleet, second, entry).ranked} == {Tier.NONE}
 
@@ -334,7 +334,7 @@ def open_to_all(beats: list[tuple[int, str, int, int]]) -> None:
     for number, kind, context, total in beats:
         worker, known = f"w{number}", fleet.view(f"w{number}")
         if kind == "forget" and known is not None:
-            fleet.forget(Forgotten(worker, known.heartbeat.epoch))
+            fleet.forget(WorkerRemoved(worker, known.heartbeat.epoch))
         elif kind == "withhold":
             fleet.withhold(worker, True)
         else:

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from libs.controller import candidates, policy
-from libs.controller import router_effects as fx
-from libs.controller import router_events as rx
+from libs.controller.discovery import Loss, WorkerUnavailable
+from libs.controller.feedback import LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fences import RouterFence
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import PolicyKnobs, RouterKnobs
@@ -28,12 +28,15 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.router_table import Phase
+from libs.controller.router import effects as fx
+from libs.controller.router import events as rx
+from libs.controller.router.state import Phase
+from libs.controller.routing.plan import Herd, Hold, ObstacleKind, Plan
 from tests.libs.controller.cluster import request
 from tests.libs.controller.test_router import Driver, at
 from tests.libs.controller.world import MODEL, SALT, heartbeat, observe
 
-HOLD = rx.Hold("ab", 2_048, (("a", 1), ("b", 1)), 500.0, 2_000.0)
+HOLD = Hold("ab", 2_048, (("a", 1), ("b", 1)), 500.0, 2_000.0)
 
 
 def submitted(d: Driver, *names: str) -> None:
@@ -41,10 +44,10 @@ def submitted(d: Driver, *names: str) -> None:
         d.submit(request(name), origin=len(d.log))
 
 
-def planned(d: Driver, name: str, *workers: str, hold: rx.Hold | None = None, leads: bool = False) -> None:
+def planned(d: Driver, name: str, *workers: str, hold: Hold | None = None, leads: bool = False) -> None:
     wanted = next(p for p in reversed(d.all(fx.PlanRequested)) if p.request_id == name)
     ranked = tuple(RankedCandidate(at(worker)) for worker in workers)
-    d.feed(rx.Planned(name, wanted.plan_id, rx.Plan(ranked, hold=hold, leads=leads)))
+    d.feed(rx.Planned(name, wanted.plan_id, Plan(ranked, hold=hold, leads=leads)))
 
 
 def offers(d: Driver) -> list[str]:
@@ -145,14 +148,14 @@ def test_a_request_is_held_until_news_of_the_prefix_and_planned_with_its_seat() 
     planned(d, "r2", "c", hold=HOLD)
     timers = [one for one in d.all(fx.SetTimer) if one.timer.kind is fx.TimerKind.HOLD]
     assert [one.after_ms for one in timers] == [500.0, 500.0] and d.machine.held == 2
-    assert set(d.machine.awaited) == {"ab"} and not d.all(fx.SendOffer)
+    assert set(d.machine.awaited_prefixes) == {"ab"} and not d.all(fx.SendOffer)
     assert d.feed(rx.PrefixesReported("stranger", 1, ("ab",))) == []
     assert d.feed(rx.PrefixesReported("a", 1, ("cd",))) == []
     d.now = 300.0
     d.feed(rx.PrefixesReported("a", 1, ("ab",)))
     again = d.all(fx.PlanRequested)[-2:]
-    assert [one.herd for one in again] == [rx.Herd("ab", 2_048, 2, 1_700.0), rx.Herd("ab", 2_048, 3, 1_700.0)]
-    assert not d.machine.awaited and d.machine.held == 0
+    assert [one.herd for one in again] == [Herd("ab", 2_048, 2, 1_700.0), Herd("ab", 2_048, 3, 1_700.0)]
+    assert not d.machine.awaited_prefixes and d.machine.held == 0
     planned(d, "r1", "c")
     d.reply()
     d.result(0)
@@ -170,12 +173,12 @@ def test_a_held_request_is_released_by_its_timer_and_by_the_loss_of_any_leader(h
             d.now = 500.0
             d.feed(rx.HoldExpired("r", plan_id))
         case "lost":
-            d.feed(rx.WorkerUnavailable("a", 1, rx.Loss.PROCESS))
+            d.feed(WorkerUnavailable("a", 1, Loss.PROCESS))
         case "other lost":
-            d.feed(rx.WorkerUnavailable("b", 1, rx.Loss.SILENCE))
+            d.feed(WorkerUnavailable("b", 1, Loss.SILENCE))
         case _:
-            d.feed(rx.WorkerUnavailable("b", 1, rx.Loss.RETIRED))
-    assert d.machine.phase("r") is Phase.PLANNING and not d.machine.awaited
+            d.feed(WorkerUnavailable("b", 1, Loss.RETIRED))
+    assert d.machine.phase("r") is Phase.PLANNING and not d.machine.awaited_prefixes
     # A timer that fires all the same changes nothing.
     assert d.feed(rx.HoldExpired("r", plan_id)) == []
     assert d.machine.fence.counts["HoldExpired", RouterFence.STALE_PLAN] == 1
@@ -202,9 +205,9 @@ def test_when_the_leading_request_ends_early_those_held_for_it_look_again(how: s
             d.feed(rx.RouteDropped(offer.assignment, "a", 1, ""))
     assert d.machine.phase("r") is Phase.PLANNING
     # The account of the leader's end comes first: whoever plans must not count on it any more.
-    kinds = [type(one) for one in d.log if isinstance(one, fx.Unbooked | fx.PlanRequested)]
+    kinds = [type(one) for one in d.log if isinstance(one, LoadReleased | fx.PlanRequested)]
     if how != "failed":
-        assert kinds.index(fx.Unbooked) < len(kinds) - 1
+        assert kinds.index(LoadReleased) < len(kinds) - 1
     assert d.last(fx.PlanRequested).herd is not None
 
 
@@ -215,7 +218,7 @@ def test_a_request_that_ends_while_it_is_held_for_a_prefix_is_forgotten(how: str
     planned(d, "r", "c", hold=HOLD)
     origin = d.machine._requests["r"].origin
     d.feed(rx.RequestCancelled("r") if how == "cancelled" else rx.DeadlineReached("r", origin))
-    assert d.machine.held == 0 and not d.machine.awaited
+    assert d.machine.held == 0 and not d.machine.awaited_prefixes
     cancelled = {one.timer.kind for one in d.all(fx.CancelTimer)}
     assert cancelled == {fx.TimerKind.HOLD, fx.TimerKind.DEADLINE}
 
@@ -224,7 +227,7 @@ def test_a_waiter_that_is_held_passes_its_slot_on() -> None:
     d = Driver()
     for name in ("r1", "r2"):
         d.submit(request(name), origin=len(d.log))
-        d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY, request_id=name)
+        d.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=name)
     d.feed(rx.CapacityFreed(1))
     planned(d, "r1", "c", hold=HOLD)
     assert d.machine.phase("r1") is Phase.HELD and d.machine.phase("r2") is Phase.PLANNING
@@ -254,13 +257,13 @@ def asked(name: str, shared: int = 2_048, own: int = 40) -> GenerationRequest:
     return GenerationRequest(name, "m", tokens, len(tokens), 16, tenant_salt=SALT, deadline_ms=60_000)
 
 
-def plan(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0, herd: rx.Herd | None = None) -> rx.Plan:
+def plan(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0, herd: Herd | None = None) -> Plan:
     return candidates.plan(wanted, [candidates.variant(MODEL, wanted)], fleet, now_ms, herd=herd)
 
 
 def booked(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0) -> str:
     best = plan(fleet, wanted, now_ms).ranked[0].candidate
-    fleet.account(fx.Booked(AssignmentId(wanted.request_id, 1), best), now_ms)
+    fleet.account(LoadAssumed(AssignmentId(wanted.request_id, 1), best), now_ms)
     return best.worker
 
 
@@ -286,7 +289,7 @@ def test_a_hold_names_a_whole_chunk_even_if_the_leader_has_more_pages() -> None:
     resident = tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in chain.nodes)
     assert resident[-1].end == 2_096
     fleet = observe(a_fleet(), heartbeat("w0", tiers=TIERS, resident=resident))
-    hold = plan(fleet, wanted, herd=rx.Herd(prefix=chain.head, tokens=2_048, seat=1, patience_ms=1_000.0)).hold
+    hold = plan(fleet, wanted, herd=Herd(prefix=chain.head, tokens=2_048, seat=1, patience_ms=1_000.0)).hold
     assert hold is not None and (hold.prefix, hold.tokens) == (chain.head, 2_048)
 
 
@@ -324,12 +327,12 @@ def test_nobody_is_held_where_it_is_not_worth_it(why: str) -> None:
     assert plan(fleet, asked("x3"), now_ms).hold is None
 
 
-def resident(fleet: Fleet, wanted: GenerationRequest, worker: str, *tiers: Tier) -> rx.Herd:
+def resident(fleet: Fleet, wanted: GenerationRequest, worker: str, *tiers: Tier) -> Herd:
     """The worker has the whole of the shared part."""
     chunks = candidates.variant(MODEL, wanted).chain.chunks[:8]
     held = tuple(Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in tiers)
     observe(fleet, heartbeat(worker, tiers=TIERS, resident=held))
-    return rx.Herd(chunks[-1].hash, chunks[-1].end, 0, 500.0)
+    return Herd(chunks[-1].hash, chunks[-1].end, 0, 500.0)
 
 
 def test_who_was_held_waits_for_the_copy_and_is_then_dealt_to_all() -> None:
@@ -348,7 +351,7 @@ def test_who_was_held_waits_for_the_copy_and_is_then_dealt_to_all() -> None:
 
 
 def test_a_lost_prefix_is_computed_by_one_whom_all_routers_choose() -> None:
-    herds = [rx.Herd("ab" * 32, 2_048, seat, 100.0) for seat in range(8)]
+    herds = [Herd("ab" * 32, 2_048, seat, 100.0) for seat in range(8)]
     chosen = {plan(a_fleet(), asked(f"x{herd.seat}"), herd=herd).ranked[0].candidate.worker for herd in herds}
     assert len(chosen) == 1
 
@@ -361,7 +364,7 @@ def busy(knobs: PolicyKnobs = KNOBS) -> tuple[Fleet, dict[str, str]]:
     fleet = a_fleet(knobs=knobs)
     first = asked("x0")
     leader = booked(fleet, first)
-    fleet.account(fx.Accepted(AssignmentId("x0", 1)), 1.0)
+    fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     chunks = candidates.variant(MODEL, first).chain.chunks[:8]
     tiers = (Tier.GPU, Tier.RAM)
     held = tuple(Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in tiers)
@@ -382,11 +385,11 @@ def test_of_many_who_come_when_it_is_there_all_but_the_first_few_are_dealt() -> 
 def test_where_one_alone_would_serve_them_another_computes_it_too(workers: int) -> None:
     fleet = a_fleet(workers, tiers=TIERS[:3])  # nobody reads from a peer
     leader = booked(fleet, asked("x0"))
-    fleet.account(fx.Accepted(AssignmentId("x0", 1)), 1.0)
+    fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     chosen = []
     for i in range(1, 40):
         best = plan(fleet, asked(f"x{i}"), 800.0 + i).ranked[0].candidate
-        fleet.account(fx.Booked(AssignmentId(f"x{i}", 1), best), 800.0 + i)
+        fleet.account(LoadAssumed(AssignmentId(f"x{i}", 1), best), 800.0 + i)
         chosen.append((best.worker, best.tier))
     few = KNOBS.herd_least - 1
     assert set(chosen[:few]) == {(leader, Tier.INFLIGHT)}
@@ -401,7 +404,7 @@ def test_a_somewhat_slower_worker_computes_it_too_and_a_far_slower_one_does_not(
     slow = heartbeat("slow", tiers=TIERS[:3], prefill=(PrefillCost(8_192, slower),))
     fleet = observe(a_fleet(1, tiers=TIERS[:3]), slow)
     assert booked(fleet, asked("x0")) == "w0"
-    fleet.account(fx.Accepted(AssignmentId("x0", 1)), 1.0)
+    fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     served = Counter(booked(fleet, asked(f"x{i}"), 800.0 + 20 * i) for i in range(1, 40))
     assert (served["slow"] > 0) is computes
 
@@ -409,7 +412,7 @@ def test_a_somewhat_slower_worker_computes_it_too_and_a_far_slower_one_does_not(
 def test_who_could_fetch_a_part_of_it_is_none_to_deal_to_yet() -> None:
     fleet = a_fleet(2, tiers=TIERS[:3])
     leader = booked(fleet, asked("x0"))
-    fleet.account(fx.Accepted(AssignmentId("x0", 1)), 1.0)
+    fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     (other,) = {"w0", "w1"} - {leader}
     chunks = candidates.variant(MODEL, asked("x0")).chain.chunks[:1]
     part = tuple(Resident(chunk.hash, chunk.end, Tier.RAM, MODEL.fingerprint) for chunk in chunks)
@@ -417,7 +420,7 @@ def test_who_could_fetch_a_part_of_it_is_none_to_deal_to_yet() -> None:
     chosen = []
     for i in range(1, 40):
         best = plan(fleet, asked(f"x{i}"), 800.0 + i).ranked[0].candidate
-        fleet.account(fx.Booked(AssignmentId(f"x{i}", 1), best), 800.0 + i)
+        fleet.account(LoadAssumed(AssignmentId(f"x{i}", 1), best), 800.0 + i)
         chosen.append(best)
     few = KNOBS.herd_least
     assert [one.worker for one in chosen[:few]] == [leader] * few
@@ -430,8 +433,8 @@ def test_a_conversation_of_a_herd_that_goes_on_is_not_computed_once_more() -> No
     fleet, computing = a_fleet(tiers=TIERS[:3]), set()
     for i in range(30):
         best = plan(fleet, asked(f"x{i}"), 800.0 * (i > 0)).ranked[0].candidate
-        fleet.account(fx.Booked(AssignmentId(f"x{i}", 1), best), 800.0 * (i > 0))
-        fleet.account(fx.Accepted(AssignmentId(f"x{i}", 1)), 800.0)
+        fleet.account(LoadAssumed(AssignmentId(f"x{i}", 1), best), 800.0 * (i > 0))
+        fleet.account(OfferAccepted(AssignmentId(f"x{i}", 1)), 800.0)
         computing |= {best.worker} if best.tier is Tier.NONE else set()
     assert len(computing) == KNOBS.prefix_copies
     chunks = candidates.variant(MODEL, asked("y", own=300)).chain.chunks
@@ -446,7 +449,7 @@ def test_a_conversation_of_a_herd_that_goes_on_is_not_computed_once_more() -> No
 def test_whom_they_are_dealt_to_is_recorded_with_what_is_kept(workers: int) -> None:
     fleet = a_fleet(workers)
     leader = booked(fleet, asked("x0"))
-    fleet.account(fx.Accepted(AssignmentId("x0", 1)), 1.0)
+    fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     chunks = candidates.variant(MODEL, asked("x0")).chain.chunks[:8]
     held = tuple(
         Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in (Tier.GPU, Tier.RAM)
@@ -455,7 +458,7 @@ def test_whom_they_are_dealt_to_is_recorded_with_what_is_kept(workers: int) -> N
     for i in range(1, 80):
         found = plan(fleet, asked(f"x{i}"), 2_200.0)
         best = found.ranked[0].candidate
-        fleet.account(fx.Booked(AssignmentId(f"x{i}", 1), best), 2_200.0)
+        fleet.account(LoadAssumed(AssignmentId(f"x{i}", 1), best), 2_200.0)
         again = policy.rank(f"x{i}", found.ranked[::-1], (), KNOBS, found.draw)
         assert again[0].candidate == best
     most = max(fleet.herds.served(chunks[0].hash).values())
@@ -469,8 +472,8 @@ def test_who_is_offered_elsewhere_counts_there_alone() -> None:
         ranked = plan(fleet, one, 100.0).ranked
         offers = [next(option.candidate for option in ranked if option.candidate.worker == w) for w in ("w0", "w1")]
         for number, candidate in enumerate((*offers, ranked[0].candidate), 1):
-            fleet.account(fx.Booked(AssignmentId(one.request_id, number), candidate), 100.0)
-            fleet.account(fx.Unbooked(AssignmentId(one.request_id, number)), 100.0)
+            fleet.account(LoadAssumed(AssignmentId(one.request_id, number), candidate), 100.0)
+            fleet.account(LoadReleased(AssignmentId(one.request_id, number)), 100.0)
         last[ranked[0].candidate.worker] += 1
     prefix = candidates.variant(MODEL, wanted[0]).chain.chunks[0].hash
     assert +Counter(fleet.herds.served(prefix)) == last

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from libs.controller import candidates
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.corrections import Correction, Corrections, Said
-from libs.controller.demand import pages_needed
-from libs.controller.discovery import Forgotten, Observed
+from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
 from libs.controller.facts import FactCache
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import FactKnobs, PolicyKnobs
 from libs.controller.policy import (
@@ -44,9 +44,9 @@ from libs.controller.protocol import (
     Tier,
     Timings,
     Usage,
+    pages_needed,
 )
 from libs.controller.residency import ResidencyIndex
-from libs.controller.router_effects import Accepted, Booked, Measured, Unbooked
 from libs.controller.table import FIRST
 from tests.libs.controller.world import MODEL, heartbeat, observe, random_world
 
@@ -136,17 +136,17 @@ A, B = AssignmentId("r", 1), AssignmentId("s", 1)
 def test_bookings_count_until_a_heartbeat_must_contain_them() -> None:
     fleet = observe(Fleet(), heartbeat("w", load=Load(10.0, pages=Pages(100, 50))))
     one = candidate(**TERMS)
-    fleet.account(Booked(A, one), 0)
-    fleet.account(Booked(B, one), 0)
+    fleet.account(LoadAssumed(A, one), 0)
+    fleet.account(LoadAssumed(B, one), 0)
     view = fleet.view("w")
     assert view is not None and view.queue_ms(0) == 10 + 50
-    fleet.account(Accepted(A), 50)
-    fleet.observe(Observed(heartbeat("w", sequence=2, load=Load(40.0)), False, True), 59)
+    fleet.account(OfferAccepted(A), 50)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", sequence=2, load=Load(40.0)), False, True), 59)
     assert fleet.view("w").queue_ms(59) == 40 + 50  # type: ignore[union-attr]
-    fleet.observe(Observed(heartbeat("w", sequence=3, load=Load(40.0)), False, True), 60)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", sequence=3, load=Load(40.0)), False, True), 60)
     assert fleet.view("w").queue_ms(60) == 40 + 25  # type: ignore[union-attr]
-    fleet.account(Unbooked(B), 160)
-    fleet.account(Unbooked(A), 160)
+    fleet.account(LoadReleased(B), 160)
+    fleet.account(LoadReleased(A), 160)
     assert fleet.view("w").queue_ms(60) == 40  # type: ignore[union-attr]
 
 
@@ -154,12 +154,12 @@ def test_the_queue_in_a_reply_contains_what_was_accepted_before_it_and_not_itsel
     fleet = observe(Fleet(), heartbeat("w"))
     one = candidate(**TERMS)
     for assignment in (A, B):
-        fleet.account(Booked(assignment, one), 0)
+        fleet.account(LoadAssumed(assignment, one), 0)
     fleet.replied("w", OfferReply(A, 1, True), 1)
-    fleet.account(Accepted(A), 1)
+    fleet.account(OfferAccepted(A), 1)
     assert fleet.view("w").queue_ms(1) == 50  # type: ignore[union-attr]
     fleet.replied("w", OfferReply(B, 1, True, load=Load(25.0)), 2)
-    fleet.account(Accepted(B), 2)
+    fleet.account(OfferAccepted(B), 2)
     assert fleet.view("w").queue_ms(2) == 25 + 25  # type: ignore[union-attr]
     fleet.replied("w", OfferReply(AssignmentId("t", 1), 1, False, load=Load(50.0)), 3)
     assert fleet.view("w").queue_ms(3) == 50  # type: ignore[union-attr]
@@ -172,14 +172,16 @@ def test_what_passes_on_the_way_counts_to_the_first_token() -> None:
     for number in range(200):
         assignment = AssignmentId(f"r{number}", 1)
         told = replace(one, first_token_ms=fleet.table().columns[0][FIRST])
-        fleet.account(Booked(assignment, told), 1)
+        fleet.account(LoadAssumed(assignment, told), 1)
         timings = Timings(queue_ms=50.0, restore_ms=55.0, prefill_ms=20.0, first_token_ms=27.0)
-        fleet.account(Measured(told, Usage(), timings, 7.0, assignment), 1)
-        fleet.account(Unbooked(assignment), 1)
+        fleet.account(AttemptMeasured(told, Usage(), timings, 7.0, assignment), 1)
+        fleet.account(LoadReleased(assignment), 1)
     assert fleet.table().columns[0][FIRST] == pytest.approx(27.0)
     assert fleet.corrections.of("w").first == pytest.approx(1.0), "the way is none of the worker's time"
     for sequence in range(2, 40):  # nor does it grow with every heartbeat, or go with one
-        fleet.observe(Observed(heartbeat("w", sequence=sequence, decode=decode), False, True), sequence * 1_000)
+        fleet.observe(
+            HeartbeatAccepted(heartbeat("w", sequence=sequence, decode=decode), False, True), sequence * 1_000
+        )
     assert fleet.table().columns[0][FIRST] == pytest.approx(27.0)
 
 
@@ -188,7 +190,7 @@ def test_the_way_does_not_stretch_a_prefill_beside_decoding_lanes() -> None:
     before = fleet.table().per_token(256)[0]
     one = replace(candidate(**TERMS), fingerprint=MODEL.fingerprint)
     for _ in range(200):
-        fleet.account(Measured(one, Usage(), Timings(first_token_ms=27.0), way_ms=7.0), 1)
+        fleet.account(AttemptMeasured(one, Usage(), Timings(first_token_ms=27.0), way_ms=7.0), 1)
     assert fleet.table().columns[0][FIRST] > 26, "it does count to the first token"
     assert fleet.table().per_token(256)[0] == before
 
@@ -207,20 +209,20 @@ def test_a_prefix_that_proved_gone_is_forgotten_of_the_process_that_said_so(tier
 
 def test_a_reply_brings_fresh_counts_and_a_new_process_starts_anew() -> None:
     fleet = observe(Fleet(), heartbeat("w"))
-    fleet.account(Booked(A, candidate(**{**TERMS, "needed_pages": 9})), 0)
+    fleet.account(LoadAssumed(A, candidate(**{**TERMS, "needed_pages": 9})), 0)
     fleet.replied("w", OfferReply(A, 1, True, load=Load(5.0, pages=Pages(10, 1))), 1)
     view = fleet.view("w")
     assert view is not None and view.load.pages.free == 1 and view.booked_pages == 0 and view.queue_ms(1) == 30
     fleet.replied("w", OfferReply(A, 9, True, load=Load(99.0)), 1)
     assert fleet.view("w").load.queue_ms == 5.0  # type: ignore[union-attr]
-    fleet.account(Measured(candidate(**TERMS), Usage(), Timings(prefill_ms=40)), 1)
+    fleet.account(AttemptMeasured(candidate(**TERMS), Usage(), Timings(prefill_ms=40)), 1)
     assert fleet.corrections.of("w").prefill > 1
-    fleet.observe(Observed(heartbeat("w", epoch=2), True, True), 2)
+    fleet.observe(HeartbeatAccepted(heartbeat("w", epoch=2), True, True), 2)
     assert fleet.view("w").queue_ms(2) == 0 and fleet.corrections.of("w").prefill == 1  # type: ignore[union-attr]
     assert fleet.worker_of("node-w") == "w"
-    fleet.forget(Forgotten("w", 1))
+    fleet.forget(WorkerRemoved("w", 1))
     assert fleet.view("w") is not None
-    fleet.forget(Forgotten("w", 2))
+    fleet.forget(WorkerRemoved("w", 2))
     assert fleet.view("w") is None and fleet.worker_of("node-w") is None
 
 

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 import pytest
 
-from libs.controller import router_effects as fx
-from libs.controller import router_events as rx
+from libs.controller.discovery import Loss, WorkerUnavailable
 from libs.controller.errors import ControllerBugError
+from libs.controller.feedback import AttemptMeasured
 from libs.controller.fences import RouterFence
 from libs.controller.knobs import RouterKnobs
 from libs.controller.protocol import (
@@ -37,8 +37,11 @@ from libs.controller.protocol import (
     TokensDelivery,
     Usage,
 )
-from libs.controller.router import RouterMachine
-from libs.controller.router_table import Phase
+from libs.controller.router import effects as fx
+from libs.controller.router import events as rx
+from libs.controller.router.machine import RouterMachine
+from libs.controller.router.state import Phase
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from tests.libs.controller.cluster import request
 
 E = TypeVar("E")
@@ -66,11 +69,11 @@ class Driver:
     def submit(self, value: GenerationRequest, origin: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
         self.feed(rx.Submitted(Submission(value, delivered, fingerprint), origin))
 
-    def plan(self, *candidates: Candidate, obstacle: rx.ObstacleKind | None = None, request_id: str = "") -> None:
+    def plan(self, *candidates: Candidate, obstacle: ObstacleKind | None = None, request_id: str = "") -> None:
         wanted = next(p for p in reversed(self.all(fx.PlanRequested)) if not request_id or p.request_id == request_id)
         ranked = tuple(RankedCandidate(candidate) for candidate in candidates)
-        why = rx.Obstacle(obstacle, "numbers") if obstacle else None
-        self.feed(rx.Planned(wanted.request_id, wanted.plan_id, rx.Plan(ranked, (), why)))
+        why = Obstacle(obstacle, "numbers") if obstacle else None
+        self.feed(rx.Planned(wanted.request_id, wanted.plan_id, Plan(ranked, (), why)))
 
     @property
     def offer(self) -> Offer:
@@ -98,9 +101,9 @@ class Driver:
         value = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, reason, usage=usage, **kwargs)  # type: ignore[arg-type]
         self.feed(rx.ResultReceived(offer.candidate.worker, value))
 
-    def lose(self, loss: rx.Loss = rx.Loss.PROCESS) -> None:
+    def lose(self, loss: Loss = Loss.PROCESS) -> None:
         offer = self.offer
-        self.feed(rx.WorkerUnavailable(offer.candidate.worker, offer.epoch, loss))
+        self.feed(WorkerUnavailable(offer.candidate.worker, offer.epoch, loss))
 
     @property
     def terminal(self) -> object:
@@ -161,7 +164,7 @@ def test_a_partial_plan_that_leads_nowhere_is_followed_by_a_whole_one_before_any
     d = Driver()
     d.submit(request("r"))
     assert not d.last(fx.PlanRequested).whole
-    d.feed(rx.Planned("r", 1, rx.Plan((RankedCandidate(at("a", Tier.GPU, 4)),), partial=True)))
+    d.feed(rx.Planned("r", 1, Plan((RankedCandidate(at("a", Tier.GPU, 4)),), partial=True)))
     d.reply(False, reason)
     wanted = d.last(fx.PlanRequested)
     assert (wanted.plan_id, wanted.fresh, wanted.whole) == (2, True, True)
@@ -311,7 +314,7 @@ def test_two_worker_losses_end_a_request_and_rest_its_prompt() -> None:
     d.lose()
     assert d.offer.candidate.worker == "b"
     d.reply()
-    d.lose(rx.Loss.SILENCE)
+    d.lose(Loss.SILENCE)
     end = d.terminal
     assert isinstance(end, ErrorDelivery) and end.code is StatusCode.INTERNAL and "r" in end.message
     assert len(d.all(fx.SendOffer)) == 2  # the third worker lives
@@ -336,7 +339,7 @@ def test_what_is_no_loss_never_rests_a_prompt(how: str) -> None:
         d.plan(at("a"))
         offer = d.offer
         if how == "retired":
-            d.lose(rx.Loss.RETIRED)
+            d.lose(Loss.RETIRED)
         elif how == "dropped":
             d.feed(rx.RouteDropped(offer.assignment, "a", 1))
         elif how == "failed":
@@ -379,15 +382,15 @@ def test_attempts_are_bounded_and_progress_renews_them() -> None:
 @pytest.mark.parametrize(
     ("kind", "code"),
     [
-        (rx.ObstacleKind.UNKNOWN_MODEL, StatusCode.NOT_FOUND),
-        (rx.ObstacleKind.TOO_LONG, StatusCode.INVALID_ARGUMENT),
-        (rx.ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
-        (rx.ObstacleKind.NO_WORKER, None),
-        (rx.ObstacleKind.NO_CAPACITY, None),
-        (rx.ObstacleKind.CATALOG_AWAY, None),
+        (ObstacleKind.UNKNOWN_MODEL, StatusCode.NOT_FOUND),
+        (ObstacleKind.TOO_LONG, StatusCode.INVALID_ARGUMENT),
+        (ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
+        (ObstacleKind.NO_WORKER, None),
+        (ObstacleKind.NO_CAPACITY, None),
+        (ObstacleKind.CATALOG_AWAY, None),
     ],
 )
-def test_never_feasible_fails_at_once_and_the_rest_waits(kind: rx.ObstacleKind, code: StatusCode | None) -> None:
+def test_never_feasible_fails_at_once_and_the_rest_waits(kind: ObstacleKind, code: StatusCode | None) -> None:
     d = Driver()
     d.submit(request("r", deadline_ms=50))
     d.plan(obstacle=kind)
@@ -404,10 +407,10 @@ def test_the_queue_is_bounded_in_all_and_by_tenant() -> None:
     d = Driver(RouterKnobs(queue=3, queue_per_tenant=2))
     for number, tenant in enumerate("aaabb"):
         d.submit(request(f"r{number}", tenant=tenant), origin=number)
-        d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
+        d.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
         # A newcomer behind waiters opens a wave; nothing has room in it.
         while any(phase is Phase.PLANNING for phase in map(d.machine.phase, [f"r{i}" for i in range(5)])):
-            d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY)
+            d.plan(obstacle=ObstacleKind.NO_CAPACITY)
     ends = [e.delivery for e in d.all(fx.Deliver)]
     assert [e.request_id for e in ends] == ["r2", "r4"]
     assert all(isinstance(e, ErrorDelivery) and e.code is StatusCode.RESOURCE_EXHAUSTED for e in ends)
@@ -417,21 +420,21 @@ def test_the_queue_is_bounded_in_all_and_by_tenant() -> None:
 def waiting(d: Driver, *names: str, **kwargs: object) -> None:
     for name in names:
         d.submit(request(name, **kwargs), origin=len(d.log))  # type: ignore[arg-type]
-        d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY, request_id=name)
+        d.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=name)
 
 
 def test_a_freed_slot_goes_to_the_first_and_passes_on_if_it_cannot_use_it() -> None:
     d = Driver()
     waiting(d, "low", "other")
     d.submit(request("high", priority=5), origin=99)
-    d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY, request_id="high")
+    d.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="high")
     d.log.clear()
     d.feed(rx.CapacityFreed(1))
     assert [p.request_id for p in d.all(fx.PlanRequested)] == ["high"]
     assert not d.last(fx.PlanRequested).fresh
-    d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY)
-    d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY)
-    d.plan(obstacle=rx.ObstacleKind.NO_CAPACITY)
+    d.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    d.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    d.plan(obstacle=ObstacleKind.NO_CAPACITY)
     assert [p.request_id for p in d.all(fx.PlanRequested)] == ["high", "low", "other"]  # each once per wave
     assert d.machine.waiting == 3
     d.feed(rx.CapacityFreed(1))
@@ -459,7 +462,7 @@ def test_a_broken_stream_goes_before_everybody_else_in_the_queue() -> None:
     d.delta(1)
     waiting(d, "first", priority=9)
     d.lose()
-    d.plan(obstacle=rx.ObstacleKind.UNKNOWN_MODEL, request_id="stream")  # feasible once: it waits
+    d.plan(obstacle=ObstacleKind.UNKNOWN_MODEL, request_id="stream")  # feasible once: it waits
     d.log.clear()
     d.feed(rx.CapacityFreed(1))
     assert d.last(fx.PlanRequested).request_id == "stream"
@@ -588,7 +591,7 @@ def test_silence_of_another_epoch_touches_nothing() -> None:
     d = Driver()
     d.submit(request("r"))
     d.plan(at("a", epoch=5))
-    assert d.feed(rx.WorkerUnavailable("a", 4, rx.Loss.PROCESS)) == []
+    assert d.feed(WorkerUnavailable("a", 4, Loss.PROCESS)) == []
     assert d.machine.phase("r") is Phase.OFFERED
 
 
@@ -638,12 +641,12 @@ def test_the_offer_carries_the_queue_in_the_workers_own_count() -> None:
     d.submit(request("r"))
     wanted = d.last(fx.PlanRequested)
     corrected = replace(at("a"), queue_ms=500.0)
-    d.feed(rx.Planned(wanted.request_id, wanted.plan_id, rx.Plan((RankedCandidate(corrected, (), 1_000.0),))))
+    d.feed(rx.Planned(wanted.request_id, wanted.plan_id, Plan((RankedCandidate(corrected, (), 1_000.0),))))
     assert d.offer.candidate == replace(corrected, queue_ms=1_000.0)
     d.reply()
     d.delta(1, 2, 3, 4, index=0)
     d.result(4)
-    assert d.last(fx.Measured).candidate == corrected, "what is learnt from is what was predicted"
+    assert d.last(AttemptMeasured).candidate == corrected, "what is learnt from is what was predicted"
     assert d.last(fx.RecordDecision).decision.ranked[0].candidate == corrected
 
 
@@ -655,20 +658,20 @@ def test_a_route_dropped_just_before_its_process_is_lost_is_a_loss_and_two_end_t
     d.reply()
     d.feed(rx.RouteDropped(d.offer.assignment, "a", 1, "tunnel lost"))
     d.feed(rx.RouteDropped(d.offer.assignment, "a", 1, "tunnel lost"))  # once more: stale
-    d.feed(rx.WorkerUnavailable("a", 1, rx.Loss.PROCESS))
+    d.feed(WorkerUnavailable("a", 1, Loss.PROCESS))
     assert d.worker_of(d.offer) == "b"
     d.reply()
     d.feed(rx.RouteDropped(d.offer.assignment, "b", 1, "tunnel lost"))
     third = d.offer
     assert third.candidate.worker == "c"
-    effects = d.feed(rx.WorkerUnavailable("b", 1, rx.Loss.PROCESS))
+    effects = d.feed(WorkerUnavailable("b", 1, Loss.PROCESS))
     assert any(isinstance(e, fx.SendCancel) and e.cancel.assignment == third.assignment for e in effects)
     delivery = d.last(fx.Deliver).delivery
     assert isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.INTERNAL
 
 
 def test_a_route_dropped_long_before_its_process_is_lost_or_by_one_that_retires_is_none() -> None:
-    for loss, later_ms in ((rx.Loss.PROCESS, 60_000.0), (rx.Loss.RETIRED, 1.0)):
+    for loss, later_ms in ((Loss.PROCESS, 60_000.0), (Loss.RETIRED, 1.0)):
         d = Driver()
         d.submit(request("r", deadline_ms=600_000))
         d.plan(at("a"), at("b"), at("c"), at("d"))
@@ -676,7 +679,7 @@ def test_a_route_dropped_long_before_its_process_is_lost_or_by_one_that_retires_
             d.reply()
             d.feed(rx.RouteDropped(d.offer.assignment, worker, 1, "tunnel lost"))
             d.now += later_ms
-            d.feed(rx.WorkerUnavailable(worker, 1, loss))
+            d.feed(WorkerUnavailable(worker, 1, loss))
         assert d.worker_of(d.offer) == "d"
 
 

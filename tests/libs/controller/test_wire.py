@@ -18,9 +18,9 @@ from libs.controller import protocol
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.errors import EncodingError, LocalOnlyError, WireError
 from libs.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
-from libs.controller.router_effects import TimerId, TimerKind
-from libs.controller.wire import AttachCodec, TunnelCodec
-from libs.controller.wire_fields import PROTOS, from_proto, to_proto
+from libs.controller.router.effects import TimerId, TimerKind
+from libs.controller.wire.codec import AttachCodec, TunnelCodec
+from libs.controller.wire.convert import PROTOS, from_proto, to_proto
 from tests.libs.controller.test_worker import an_offer
 
 TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]), max_size=8)

@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller import worker_effects as wfx
-from libs.controller import worker_events as wx
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.errors import ControllerBugError
 from libs.controller.fences import WorkerFence
@@ -28,8 +26,9 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.worker import WorkerMachine
-from libs.controller.worker_table import Phase
+from libs.controller.worker import effects as wfx
+from libs.controller.worker import events as wx
+from libs.controller.worker.machine import Phase, WorkerMachine
 from tests.libs.controller.cluster import request
 
 PAGES = Pages(10, 4, 1, 2, 3)
@@ -146,12 +145,12 @@ def test_restore_prefill_decode_with_usage_and_times() -> None:
     assert effects == [wfx.StartRun(A, an_offer().request, 4)]
     d.feed(wx.LaneGranted(A), after=2)
     d.feed(wx.PrefillDone(A, 1), after=7)
-    delta = d.feed(wx.TokensDrawn(A, (11, 12)), after=4)[0]
+    delta = d.feed(wx.TokensSampled(A, (11, 12)), after=4)[0]
     assert isinstance(delta, wfx.EmitDelta)
     assert (delta.delta.index, delta.delta.tokens) == (0, (11, 12))
     assert delta.delta.usage == Usage(5, 4, 4, 1, 2, (TierTokens(Tier.SSD, 4, 400),))
     first = delta.delta.timings
-    delta = d.feed(wx.TokensDrawn(A, (13,)))[0]
+    delta = d.feed(wx.TokensSampled(A, (13,)))[0]
     assert isinstance(delta, wfx.EmitDelta) and delta.delta.index == 2 and delta.delta.usage.generated_tokens == 3
     assert delta.delta.timings == Timings()  # said once
     d.feed(wx.Finished(A, FinishReason.STOP))
@@ -171,7 +170,7 @@ def test_the_step_that_ends_a_prefill_and_draws_is_shared_out(drawing: float, ti
     d.feed(wx.ReservationMade(A, 0))
     d.feed(wx.LaneGranted(A), after=3)
     d.feed(wx.PrefillDone(A, 5, drawing), after=9)
-    delta = d.feed(wx.TokensDrawn(A, (11,)))[0]
+    delta = d.feed(wx.TokensSampled(A, (11,)))[0]
     assert isinstance(delta, wfx.EmitDelta)
     timings = delta.delta.timings
     assert (timings.prefill_ms, timings.first_token_ms) == times
@@ -185,7 +184,7 @@ def test_rows_of_others_in_the_step_with_its_first_are_a_wait(behind: float, tim
     d.feed(wx.ReservationMade(A, 0))
     d.feed(wx.LaneGranted(A), after=3)
     d.feed(wx.PrefillDone(A, 5, 4.0, behind), after=9)
-    delta = d.feed(wx.TokensDrawn(A, (11,)))[0]
+    delta = d.feed(wx.TokensSampled(A, (11,)))[0]
     assert isinstance(delta, wfx.EmitDelta)
     timings = delta.delta.timings
     assert (timings.queue_ms, timings.prefill_ms, timings.first_token_ms) == times and timings.ttft_ms == 12
@@ -199,7 +198,7 @@ def test_a_failed_restore_is_prefilled_instead() -> None:
         wfx.StartRun(A, an_offer().request, 2)
     ]
     d.feed(wx.PrefillDone(A, 3))
-    delta = d.feed(wx.TokensDrawn(A, (1,)))[0]
+    delta = d.feed(wx.TokensSampled(A, (1,)))[0]
     assert isinstance(delta, wfx.EmitDelta) and delta.delta.usage.cached_tokens == 2
 
 
@@ -217,7 +216,7 @@ def test_a_resumed_attempt_counts_its_indices_on() -> None:
     two = AssignmentId("r", 2)
     d.feed(wx.ReservationMade(two, 0))
     d.feed(wx.PrefillDone(two, 5))
-    delta = d.feed(wx.TokensDrawn(two, (82,)))[0]
+    delta = d.feed(wx.TokensSampled(two, (82,)))[0]
     assert isinstance(delta, wfx.EmitDelta)
     assert delta.delta.index == 2 and delta.delta.usage == Usage(3, 0, 0, 5, 1)
 
@@ -268,7 +267,7 @@ def test_cancel_fences_at_once_and_releases_after_the_boundary(stage: str, how: 
         d.feed(wx.ReservationMade(A, 0))
     else:
         assert any(isinstance(e, wfx.Stop) for e in d.log) and d.machine.phase(A) is Phase.FENCED
-        for late in (wx.RestoreDone(A, 4), wx.TokensDrawn(A, (1,)), wx.Finished(A, FinishReason.LENGTH)):
+        for late in (wx.RestoreDone(A, 4), wx.TokensSampled(A, (1,)), wx.Finished(A, FinishReason.LENGTH)):
             assert d.feed(late) == []
         d.feed(wx.CancelReceived(Cancel(A, 7)))
         assert len(d.log) == before
@@ -312,15 +311,15 @@ def test_a_failed_run_says_why_and_waits_for_its_boundary() -> None:
 @pytest.mark.parametrize(
     ("stage", "event"),
     [
-        ("reserving", wx.TokensDrawn(A, (1,))),
+        ("reserving", wx.TokensSampled(A, (1,))),
         ("restoring", wx.PrefillDone(A, 1)),
-        ("queued", wx.TokensDrawn(A, (1,))),
+        ("queued", wx.TokensSampled(A, (1,))),
         ("queued", wx.Quiesced(A)),
         ("prefilling", wx.PrefillDone(A, 0)),
         ("prefilling", wx.PrefillDone(A, 6)),
         ("decoding", wx.RestoreDone(A, 4)),
-        ("decoding", wx.TokensDrawn(A, ())),
-        ("decoding", wx.TokensDrawn(A, (1, 2, 3, 4, 5))),
+        ("decoding", wx.TokensSampled(A, ())),
+        ("decoding", wx.TokensSampled(A, (1, 2, 3, 4, 5))),
     ],
 )
 def test_an_impossible_local_event_is_our_own_bug(stage: str, event: wx.WorkerEvent) -> None:

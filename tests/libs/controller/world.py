@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from libs.continuation import chain as chains
 from libs.controller.candidates import Variant, variant
 from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
-from libs.controller.discovery import Observed
+from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.fleet import Fleet
 from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import (
@@ -64,7 +64,7 @@ def heartbeat(worker: str, **changes: object) -> Heartbeat:
 
 def observe(fleet: Fleet, *heartbeats: Heartbeat, now_ms: float = 0.0) -> Fleet:
     for one in heartbeats:
-        fleet.observe(Observed(one, True, True), now_ms)
+        fleet.observe(HeartbeatAccepted(one, True, True), now_ms)
     return fleet
 
 

@@ -10,7 +10,7 @@ import pytest
 from cli.sim.files import scenarios
 from libs.controller import candidates, holding
 from libs.controller.policy import BY_REQUEST
-from libs.controller.router_events import HoldExpired, PrefixesReported
+from libs.controller.router.events import HoldExpired, PrefixesReported
 from libs.simulation.figures import Figure, figures, unmet
 from libs.simulation.schedule import Ask, Do, Fault, Schedule, Settings, WorkerSpec
 from libs.simulation.strict import parse

@@ -8,14 +8,13 @@ from dataclasses import replace
 import pytest
 
 from cli.sim.files import scenarios
-from libs.controller import router_actions
 from libs.controller.discovery import Registry, Rejection
 from libs.controller.protocol import AssignmentId
-from libs.controller.router_actions import RouterActions
-from libs.controller.router_state import RequestState
-from libs.controller.worker import WorkerMachine
-from libs.controller.worker_events import TokensDrawn
-from libs.controller.worker_state import AssignmentState
+from libs.controller.router import machine as router_actions
+from libs.controller.router.machine import RouterActions
+from libs.controller.router.state import RequestState
+from libs.controller.worker.events import TokensSampled
+from libs.controller.worker.machine import AssignmentState, WorkerMachine
 from libs.simulation import runtime, worker_node
 from libs.simulation.fuzz import run_seed, summarise
 from libs.simulation.generate import generate
@@ -41,7 +40,7 @@ def ends_twice(patch: pytest.MonkeyPatch) -> None:
 def draws_anew(patch: pytest.MonkeyPatch) -> None:
     honest = WorkerMachine._tokens
 
-    def tokens(self: WorkerMachine, state: AssignmentState, event: TokensDrawn) -> None:
+    def tokens(self: WorkerMachine, state: AssignmentState, event: TokensSampled) -> None:
         honest(self, state, replace(event, tokens=tuple(token + self.epoch for token in event.tokens)))
 
     patch.setattr(WorkerMachine, "_tokens", tokens)
@@ -101,7 +100,7 @@ def believes_old_heartbeats(patch: pytest.MonkeyPatch) -> None:
 
 
 def blames_nobody(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("libs.controller.router._blame", lambda state: 0.0)
+    patch.setattr("libs.controller.router.machine._blame", lambda state: 0.0)
 
 
 def raises(patch: pytest.MonkeyPatch) -> None:

@@ -35,7 +35,7 @@ from libs.controller.protocol import (
     TunnelValue,
     Usage,
 )
-from libs.controller.wire import TunnelCodec
+from libs.controller.wire.codec import TunnelCodec
 from libs.service.transport import Transport
 from libs.tunnel import (
     Closed,

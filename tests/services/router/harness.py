@@ -22,7 +22,7 @@ from libs.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from libs.controller.wire import AttachCodec
+from libs.controller.wire.codec import AttachCodec
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.transport import Transport

@@ -17,7 +17,7 @@ from libs.controller.protocol import (
     StatusCode,
     Tier,
 )
-from libs.controller.router_effects import CloseRoute, Outcome, SendOffer
+from libs.controller.router.effects import CloseRoute, Outcome, SendOffer
 from libs.tunnel import CloseReason
 from tests.services.router.fake_catalog import FINGERPRINT, model
 from tests.services.router.fake_worker import Job, ScriptedWorker, scripted_worker
@@ -417,7 +417,8 @@ async def test_a_crash_of_the_machine_ends_the_service() -> None:
     async with running(None, rest=False) as harness:
         stream = await harness.ingress.submit()
         await harness.worker.next()
-        from libs.controller.router_events import Plan, Planned
+        from libs.controller.router.events import Planned
+        from libs.controller.routing.plan import Plan
 
         state = harness.router.interpreter.machine._requests[stream.request_id]
         try:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller import candidates
 from libs.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
-from libs.controller.router_effects import AttemptRecord, Decision, Outcome
+from libs.controller.router.effects import AttemptRecord, Decision, Outcome
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from services.router.clock import now_ms

@@ -13,7 +13,7 @@ import pytest
 from libs.contracts.segue.v1 import catalog_pb2, router_pb2
 from libs.controller.discovery import Rejection
 from libs.controller.protocol import ErrorDelivery, StatusCode
-from libs.controller.router_effects import Outcome
+from libs.controller.router.effects import Outcome
 from libs.pool.knobs import PoolPolicy
 from libs.service.errors import read_error
 from libs.tunnel import CloseReason

@@ -11,7 +11,6 @@ import grpc
 
 from libs.contracts.segue.v1 import worker_pb2_grpc
 from libs.controller.catalog_facts import Endpoint, Model, Node
-from libs.controller.merging import merge_deltas
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -28,7 +27,8 @@ from libs.controller.protocol import (
     Tier,
     TraceContext,
 )
-from libs.controller.wire import TunnelCodec
+from libs.controller.wire.codec import TunnelCodec
+from libs.controller.wire.merging import merge_deltas
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport

@@ -9,7 +9,7 @@ import pytest
 
 from libs.contracts.segue.v1 import common_pb2, worker_pb2
 from libs.controller.protocol import Cancel, DeclineReason, FinishReason, ResultStatus, Tier
-from libs.controller.worker_table import Phase
+from libs.controller.worker.machine import Phase
 from libs.service.errors import read_error
 from libs.tunnel import ChannelLimits, CloseReason, TunnelConfig
 from services.worker.echo.model import echo_token

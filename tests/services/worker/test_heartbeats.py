@@ -8,7 +8,7 @@ from collections.abc import Collection
 import pytest
 
 from libs.continuation.chain import plan, root
-from libs.controller.discovery import Observed, Registry
+from libs.controller.discovery import HeartbeatAccepted, Registry
 from libs.controller.protocol import Tier
 from libs.controller.residency import ResidencyIndex
 from tests.services.worker.rig import EPOCH, SALT, routing, running, until
@@ -67,9 +67,11 @@ async def test_residency_travels_as_changes_that_a_router_can_follow() -> None:
 
 def follow(beats) -> ResidencyIndex:  # type: ignore[no-untyped-def]
     index, registry = ResidencyIndex(), Registry()
-    registry.opened(1, "w", 0.0)
+    registry.tunnel_opened(1, "w", 0.0)
     for beat in beats:
-        observed = [effect for effect in registry.heard(1, beat, 0.0) if isinstance(effect, Observed)]
+        observed = [
+            effect for effect in registry.heartbeat_received(1, beat, 0.0) if isinstance(effect, HeartbeatAccepted)
+        ]
         assert observed, "a heartbeat was rejected"
         if observed[0].apply_resident:
             index.apply(beat, 0.0, observed[0].reset)
@@ -128,12 +130,16 @@ async def test_a_router_that_does_not_say_who_it_is_can_follow_a_second_tunnel()
         registry = Registry()
         for tunnel in (1, 2):
             async with routing(worker) as router:
-                registry.opened(tunnel, "w", 0.0)
+                registry.tunnel_opened(tunnel, "w", 0.0)
                 router.elect(tunnel)
                 await router.beat()
                 await router.beat()
                 for beat in router.beats:
-                    assert [effect for effect in registry.heard(tunnel, beat, 0.0) if isinstance(effect, Observed)]
+                    assert [
+                        effect
+                        for effect in registry.heartbeat_received(tunnel, beat, 0.0)
+                        if isinstance(effect, HeartbeatAccepted)
+                    ]
 
 
 async def test_draining_is_told_at_once() -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from libs.contracts.segue.v1 import common_pb2, worker_pb2
 from libs.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, ResultStatus, Tier
-from libs.controller.worker_table import Phase
+from libs.controller.worker.machine import Phase
 from services.worker.endpoint.parking import Parking
 from services.worker.handlers import Job, QueueState, RestoreEnd, Runtime
 from services.worker.pages.admission import Awaited, Wanted, _common

@@ -11,7 +11,7 @@ import pytest
 from libs.continuation.chain import plan, root
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import DeclineReason, ResultStatus, Tier, TierTokens
-from libs.controller.worker_table import Phase
+from libs.controller.worker.machine import Phase
 from libs.tunnel import CloseReason
 from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
 from services.worker.pages.pool import PagePool

@@ -9,7 +9,7 @@ import pytest
 from libs.continuation.chain import chunks_after
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import AssignmentId, ResultStatus, Tier
-from libs.controller.worker_table import Phase
+from libs.controller.worker.machine import Phase
 from services.worker.pages.admission import Wanted
 from services.worker.pages.eviction import EvictionReason
 from services.worker.pages.pool import PagePool

@@ -46,7 +46,7 @@ def merge_deliveries(first: bytes, second: bytes) -> bytes | None:
     return one.SerializeToString() if _extend(left.tokens, right.tokens) else None
 
 
-def joined(first: Delivery, second: Delivery) -> TokensDelivery | None:
+def merge_token_deliveries(first: Delivery, second: Delivery) -> TokensDelivery | None:
     """As `merge_deliveries`, for values."""
     if not (isinstance(first, TokensDelivery) and isinstance(second, TokensDelivery)):
         return None

@@ -13,10 +13,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from libs.controller.fair_queue import FairQueue, Refusal, Waiter
-
-Process = tuple[str, int]
-"""A worker and its epoch."""
+from libs.controller.protocol import Process
+from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
 
 
 class OfferWindows:

@@ -17,7 +17,7 @@ from libs.contracts.segue.v1 import router_pb2, worker_pb2
 from libs.controller import protocol
 from libs.controller.errors import EncodingError, LocalOnlyError, WireError
 from libs.controller.protocol import AttachValue, Delivery, TunnelValue
-from libs.controller.wire_fields import PROTOS, enclosed, from_proto
+from libs.controller.wire.convert import PROTOS, enclosed, from_proto
 
 _TUNNEL: dict[type, str] = {
     protocol.Offer: "offer",

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
 from libs.controller import catalog_facts, protocol
 from libs.controller.errors import LocalOnlyError
-from libs.controller.wire_shapes import Form, Shape, UnfitError, part
+from libs.controller.wire.shapes import Form, Shape, UnfitError, part
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.policy import BY_REQUEST, Draw
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
-    Candidate,
     DeclineReason,
     Delivery,
     GenerationRequest,
@@ -19,7 +19,7 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.router_events import Herd
+from libs.controller.routing.plan import Herd
 
 
 class TimerKind(Enum):
@@ -164,42 +164,6 @@ class RecordDecision:
     decision: Decision
 
 
-@dataclass(frozen=True, slots=True)
-class Booked:
-    """An offer occupies its worker from now on: the load ledger adds the candidate's work."""
-
-    assignment: AssignmentId
-    candidate: Candidate
-
-
-@dataclass(frozen=True, slots=True)
-class Accepted:
-    """The worker took it: its next heartbeats contain it."""
-
-    assignment: AssignmentId
-
-
-@dataclass(frozen=True, slots=True)
-class Unbooked:
-    """The assignment no longer occupies its worker."""
-
-    assignment: AssignmentId
-
-
-@dataclass(frozen=True, slots=True)
-class Measured:
-    """An attempt completed: prediction against measurement, for the corrections. `way_ms`: how much later than its
-    worker measured it the first token was here (the offer's way, the answer's, both ends' delays): part of `timings`'
-    first token.
-    """
-
-    candidate: Candidate
-    usage: Usage
-    timings: Timings
-    way_ms: float = 0.0
-    assignment: AssignmentId | None = None
-
-
 RouterEffect = (
     PlanRequested
     | SendOffer
@@ -209,8 +173,8 @@ RouterEffect = (
     | CancelTimer
     | Deliver
     | RecordDecision
-    | Booked
-    | Accepted
-    | Unbooked
-    | Measured
+    | LoadAssumed
+    | OfferAccepted
+    | LoadReleased
+    | AttemptMeasured
 )

@@ -41,7 +41,7 @@ class StartRestore:
 class StartRun:
     """Queue prefill of `request.tokens[cached_tokens:]` and then decode, one runtime job.
 
-    It answers `LaneGranted` (optional), `PrefillDone`, `TokensDrawn`…, then `Finished` or `RunFailed`, then `Quiesced`.
+    It answers `LaneGranted` (optional), `PrefillDone`, `TokensSampled`…, then `Finished` or `RunFailed`, then `Quiesced`.
     """
 
     assignment: AssignmentId

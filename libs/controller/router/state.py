@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
+from enum import Enum
 
-from libs.controller.fair_queue import Waiter
 from libs.controller.protocol import (
     AssignmentId,
     AttemptReport,
@@ -18,11 +18,25 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.router_effects import AttemptRecord, Decision
-from libs.controller.router_events import Herd, Obstacle, Plan
-from libs.controller.router_table import Phase
+from libs.controller.router.effects import AttemptRecord, Decision
+from libs.controller.router.fair_queue import Waiter
+from libs.controller.routing.plan import Herd, Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
+
+
+class Phase(Enum):
+    """Where a request is."""
+
+    PLANNING = "planning"
+    WAITING = "waiting"
+    HELD = "held"
+    OFFERED = "offered"
+    ACCEPTED = "accepted"
+    STREAMING = "streaming"
+    DONE = "done"
+
+    __hash__ = object.__hash__  # a member is one object: by default its name is hashed anew each time
 
 
 @dataclass(slots=True)

@@ -13,6 +13,8 @@ What it guarantees, whatever routers and tunnels do:
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass
+from enum import Enum
 
 from libs.controller.errors import ControllerBugError
 from libs.controller.fences import Fence, WorkerFence
@@ -29,9 +31,11 @@ from libs.controller.protocol import (
     Pages,
     Result,
     ResultStatus,
+    TierTokens,
     Timings,
+    Usage,
 )
-from libs.controller.worker_effects import (
+from libs.controller.worker.effects import (
     Drained,
     EmitDelta,
     EmitResult,
@@ -43,7 +47,7 @@ from libs.controller.worker_effects import (
     Stop,
     WorkerEffect,
 )
-from libs.controller.worker_events import (
+from libs.controller.worker.events import (
     CancelReceived,
     DrainExpired,
     DrainRequested,
@@ -59,12 +63,126 @@ from libs.controller.worker_events import (
     RestoreDone,
     RestoreFailed,
     RunFailed,
-    TokensDrawn,
+    TokensSampled,
     TunnelLost,
     WorkerEvent,
 )
-from libs.controller.worker_state import AssignmentState
-from libs.controller.worker_table import RUNNING, TABLE, Phase, Trigger
+
+
+class Phase(Enum):
+    """Where an assignment is."""
+
+    RESERVING = "reserving"
+    VOIDED = "voided"  # cancelled while the reservation was being made
+    RESTORING = "restoring"
+    QUEUED = "queued"
+    PREFILLING = "prefilling"
+    DECODING = "decoding"
+    ENDING = "ending"  # result sent, operation not yet quiesced
+    FENCED = "fenced"  # cancelled, operation not yet quiesced
+    GONE = "gone"
+
+    __hash__ = object.__hash__  # a member is one object: by default its name is hashed anew each time
+
+
+class Trigger(Enum):
+    """What an event means for its assignment."""
+
+    RESERVED = "reserved"
+    REFUSED = "refused"
+    FETCH_STARTED = "fetch-started"
+    RESTORED = "restored"
+    RESTORE_FAILED = "restore-failed"
+    LANE_GRANTED = "lane-granted"
+    PREFILLED = "prefilled"
+    TOKENS = "tokens"
+    FINISHED = "finished"
+    RUN_FAILED = "run-failed"
+    QUIESCED = "quiesced"
+    CANCEL = "cancel"  # by the router, or the grace period's end
+    TUNNEL_LOST = "tunnel-lost"
+
+    __hash__ = object.__hash__  # a member is one object: by default its name is hashed anew each time
+
+
+_P, _T = Phase, Trigger
+RUNNING = (_P.RESTORING, _P.QUEUED, _P.PREFILLING, _P.DECODING)
+
+TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
+    (_P.RESERVING, _T.RESERVED): frozenset({_P.RESTORING, _P.QUEUED}),
+    (_P.RESERVING, _T.REFUSED): frozenset({_P.GONE}),
+    (_P.VOIDED, _T.RESERVED): frozenset({_P.GONE}),
+    (_P.VOIDED, _T.REFUSED): frozenset({_P.GONE}),
+    (_P.RESTORING, _T.FETCH_STARTED): frozenset({_P.RESTORING}),
+    (_P.RESTORING, _T.RESTORED): frozenset({_P.QUEUED}),
+    (_P.RESTORING, _T.RESTORE_FAILED): frozenset({_P.QUEUED}),
+    (_P.QUEUED, _T.LANE_GRANTED): frozenset({_P.PREFILLING}),
+    (_P.QUEUED, _T.PREFILLED): frozenset({_P.DECODING}),
+    (_P.PREFILLING, _T.PREFILLED): frozenset({_P.DECODING}),
+    (_P.DECODING, _T.TOKENS): frozenset({_P.DECODING}),
+    (_P.DECODING, _T.FINISHED): frozenset({_P.ENDING}),
+    **{(phase, _T.RUN_FAILED): frozenset({_P.ENDING}) for phase in (_P.QUEUED, _P.PREFILLING, _P.DECODING)},
+    (_P.RESERVING, _T.CANCEL): frozenset({_P.VOIDED}),
+    (_P.RESERVING, _T.TUNNEL_LOST): frozenset({_P.VOIDED}),
+    **{(phase, trigger): frozenset({_P.FENCED}) for phase in RUNNING for trigger in (_T.CANCEL, _T.TUNNEL_LOST)},
+    (_P.ENDING, _T.QUIESCED): frozenset({_P.GONE}),
+    (_P.FENCED, _T.QUIESCED): frozenset({_P.GONE}),
+}
+
+
+@dataclass(slots=True)
+class AssignmentState:
+    """One assignment. Times are ms on the caller's clock; None = has not happened."""
+
+    offer: Offer
+    tunnel: int
+    phase: Phase = Phase.RESERVING
+    cached: int = 0  # tokens in device pages when the run starts, resident and restored
+    restored: tuple[TierTokens, ...] = ()
+    computed: int = 0
+    generated: int = 0
+    accepted_ms: float | None = None
+    fetch_ms: float | None = None
+    restored_ms: float | None = None
+    lane_ms: float | None = None
+    prefilled_ms: float | None = None
+    first_ms: float | None = None
+
+    @property
+    def next_index(self) -> int:
+        """Index of the next token among the request's generated tokens, over all attempts."""
+        request = self.offer.request
+        return len(request.tokens) - request.output_start + self.generated
+
+    def usage(self) -> Usage:
+        """The attempt's usage so far."""
+        return Usage(
+            prompt_tokens=self.offer.request.output_start,
+            cached_tokens=self.cached,
+            restored_tokens=sum(part.tokens for part in self.restored),
+            computed_tokens=self.computed,
+            generated_tokens=self.generated,
+            restored_by_tier=self.restored,
+        )
+
+    def timings(self) -> Timings:
+        """The attempt's measured times; a phase that did not end counts 0."""
+        accepted, restored = self.accepted_ms, self.restored_ms
+        if accepted is None:
+            return Timings()
+        fetch = self.fetch_ms if self.fetch_ms is not None else accepted
+        restore_ms = 0.0 if restored is None else restored - fetch
+        ready = accepted if restored is None else restored
+        lane = self.lane_ms if self.lane_ms is not None else ready
+        prefilled = self.prefilled_ms
+        return Timings(
+            queue_ms=(fetch - accepted) + (lane - ready),
+            restore_ms=restore_ms,
+            prefill_ms=0.0 if prefilled is None else prefilled - lane,
+            first_token_ms=0.0 if prefilled is None or self.first_ms is None else self.first_ms - prefilled,
+            ttft_ms=0.0 if self.first_ms is None else self.first_ms - accepted,
+        )
+
 
 # The tunnel of what came on one that is not known.
 _ANY = -1
@@ -192,11 +310,11 @@ class WorkerMachine:
                     state.computed = event.computed_tokens
                     state.cached = length - event.computed_tokens
                     began = state.lane_ms if state.lane_ms is not None else self._now
-                    state.prefilled_ms = max(began, self._now - event.drawing_ms)
+                    state.prefilled_ms = max(began, self._now - event.first_token_ms)
                     if state.lane_ms is not None:
-                        state.lane_ms = min(began + event.behind_ms, state.prefilled_ms)
+                        state.lane_ms = min(began + event.queued_ms, state.prefilled_ms)
                     self._move(state, Trigger.PREFILLED, Phase.DECODING)
-            case TokensDrawn():
+            case TokensSampled():
                 if state := self._enter(event.assignment, Trigger.TOKENS, event):
                     self._tokens(state, event)
             case Finished():
@@ -343,12 +461,12 @@ class WorkerMachine:
         self._move(state, trigger, Phase.QUEUED)
         self._out.append(StartRun(state.offer.assignment, state.offer.request, state.cached))
 
-    def _tokens(self, state: AssignmentState, event: TokensDrawn) -> None:
+    def _tokens(self, state: AssignmentState, event: TokensSampled) -> None:
         if not event.tokens:
-            raise ControllerBugError(state.phase.value, "TokensDrawn", "an iteration that drew nothing says nothing")
+            raise ControllerBugError(state.phase.value, "TokensSampled", "an iteration that drew nothing says nothing")
         left = state.offer.request.max_new_tokens - state.generated
         if len(event.tokens) > left:
-            raise ControllerBugError(state.phase.value, "TokensDrawn", f"{len(event.tokens)} tokens, {left} are left")
+            raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
         timings = Timings()
         if state.first_ms is None:
             state.first_ms = self._now
