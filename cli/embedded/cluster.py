@@ -281,12 +281,12 @@ class Cluster:
         total = max(1, len(self._worker_models()))
         threads = spec.threads or max(1, (os.cpu_count() or 1) // total)
         settings = {
-            "worker": name,
-            "name": model,
+            "worker_id": name,
+            "served_model_name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             **self.s3_settings(),
-            **({"echo": "true"} if spec.echo else {"model": str(self.folders[model]), "device": spec.device}),
+            **({"engine": "echo"} if spec.echo else {"model": str(self.folders[model]), "device": spec.device}),
             **({} if spec.echo else {"threads": str(threads)}),
             "gpu_memory_utilization": os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / total),
             **spec.worker_settings,

@@ -60,7 +60,7 @@ spec:
             - name: HF_HOME
               value: /models/huggingface
             # The pod's name outlives the pod; its chunk directory is known by a UUID stored inside it.
-            - name: SEGUE_WORKER_WORKER
+            - name: SEGUE_WORKER_WORKER_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name

@@ -379,7 +379,7 @@ class Heartbeat:
     gone: tuple[Gone, ...] = ()
     snapshot: bool = False
     bytes_per_token: int = 0
-    step_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
+    max_num_batched_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,7 +181,7 @@ class Table:
         if self._models[slot] != heartbeat.models:
             self._serve(slot, heartbeat.models)
             self._hashes[slot] = name_hash(heartbeat.worker)
-        self._price(slot, view.prefill, step_ms, heartbeat.step_tokens, correction.prefill)
+        self._price(slot, view.prefill, step_ms, heartbeat.max_num_batched_tokens, correction.prefill)
 
     def clear(self, slot: int) -> None:
         """The slot is free."""
@@ -199,8 +199,10 @@ class Table:
             self._serving.setdefault(fingerprint, np.zeros(self._rows.shape[1], np.bool_))[slot] = True
         self._models[slot] = models
 
-    def _price(self, slot: int, table: tuple[PrefillCost, ...], step_ms: float, step_tokens: int, ratio: float) -> None:
-        terms = self._terms[slot] = (table, step_ms, step_tokens, ratio)
+    def _price(
+        self, slot: int, table: tuple[PrefillCost, ...], step_ms: float, max_num_batched_tokens: int, ratio: float
+    ) -> None:
+        terms = self._terms[slot] = (table, step_ms, max_num_batched_tokens, ratio)
         for bucket in table:
             if bucket.up_to_tokens not in self._prefill and len(self._edges) < _EDGES:
                 self._edge(bucket.up_to_tokens)
@@ -215,9 +217,9 @@ class Table:
         self._prefill[edge] = column
 
     def _per_token(self, terms: _PrefillTerms, context: int) -> float:
-        table, step_ms, step_tokens, ratio = terms
+        table, step_ms, max_num_batched_tokens, ratio = terms
         # Lanes decode in each of its iterations; in the last one that is the first token's time.
-        stretch_ms = step_ms * ((context - 1) // step_tokens) / context if step_tokens else 0.0
+        stretch_ms = step_ms * ((context - 1) // max_num_batched_tokens) / context if max_num_batched_tokens else 0.0
         return (prefill_cost(table, context, self.knobs) + stretch_ms) * ratio
 
     def _last(self) -> Floats:

@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from libs.controller.protocol import AssignmentId
-from services.worker.handlers import Job, JobEvent, JobPages, JobStart, QueueState, Runtime
+from libs.paging.tables import JobStart
+from services.worker.handlers import Job, JobEvent, JobPages, QueueState, Runtime
 
 
 class DeadlyRuntime:

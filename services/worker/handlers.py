@@ -29,11 +29,10 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 from libs.contracts.segue.v1 import worker_pb2
-from libs.controller.catalog_facts import Node
 from libs.controller.protocol import (
     AssignmentId,
     DecodeCost,
@@ -44,24 +43,8 @@ from libs.controller.protocol import (
     TierCost,
     TokenLogprobs,
 )
-
-
-class LeaseHeldError(RuntimeError):
-    """A route's pages were leased a second time before the first lease was released."""
-
-
-@dataclass(frozen=True, slots=True)
-class GroupPages:
-    """Pages of one layer group in token order: `pages[i]` holds positions [start + i * page, start + (i + 1) * page).
-
-    `start` is a multiple of the page size; `end` too, except for a lease that ends at a tail (a multiple of 16).
-    """
-
-    group: str
-    start: int
-    end: int
-    pages: tuple[int, ...]
-
+from libs.paging.ranges import CheckpointRange
+from libs.paging.tables import GroupPages, JobStart, NodeFill
 
 # --- runtime ---
 
@@ -73,7 +56,7 @@ class JobPages(Protocol):
     the job goes: pages behind its window are given back and used again further on, so before submitting rows for
     positions below `end` the loop calls `prepare(end)` and uploads the tables it names (rarely any: a table gains at
     least a chunk's pages at once). Entries behind the window are -1 and never read. `prepare` never fails for want of
-    pages as long as one step writes at most the pool's `step_tokens` of one job.
+    pages as long as one step writes at most the pool's `max_num_batched_tokens` of one job.
     """
 
     @property
@@ -94,24 +77,6 @@ class JobPages(Protocol):
     def computed(self, end: int) -> None:
         """Rows up to position `end` are done: their pages are resident (on CUDA: ordered behind them on the stream)."""
         ...
-
-
-@dataclass(frozen=True, slots=True)
-class PageCopy:
-    """Copy-on-write: the first `slots` tokens of `source` go to `target`, in every layer of the group."""
-
-    group: str
-    source: int
-    target: int
-    slots: int
-
-
-@dataclass(frozen=True, slots=True)
-class JobStart:
-    """Prefill begins at position `start`; `copies` must be done before the first row."""
-
-    start: int
-    copies: tuple[PageCopy, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,18 +189,6 @@ class Runtime(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFill:
-    """One chain node and the pages its objects go to; groups not named need no load. Rows outside a fill's range are
-    unused.
-    """
-
-    node: Node
-    tokens: tuple[int, ...]
-    """The request's token ids of [node.start, node.end): to be compared with the object's."""
-    fills: tuple[GroupPages, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class RestorePlan:
     """What to bring to the device for one assignment, in chain order."""
 
@@ -300,26 +253,6 @@ class Restorer(Protocol):
 
 
 # --- checkpoint ---
-
-
-@dataclass(frozen=True, slots=True)
-class CheckpointRange:
-    """A completed range of a route: one full chunk, or a tail (its length a multiple of 16). Holds no pages."""
-
-    route: int
-    """The pool's route id; never reused."""
-    assignment: AssignmentId
-    fingerprint: str
-    owner: str
-    parent: str
-    hash: str
-    start: int
-    end: int
-    tail: bool
-    tokens: tuple[int, ...] = field(repr=False)
-    """Token ids of [start, end)."""
-    traceparent: str = field(default="", compare=False)
-    """Of the request that computed it, which may be over when the checkpoint begins; empty = not traced."""
 
 
 class Lease(Protocol):

@@ -9,7 +9,7 @@ from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from libs.service.metrics import Metrics
-from services.worker.assembly import Worker
+from services.worker.worker import Worker
 
 
 def _gauge(about: str) -> int:
@@ -40,7 +40,7 @@ class LoadGauges:
     parked: int = _gauge("Of them, waiting for a prefix that another one is computing")
     queue_seconds: float = _gauge("Predicted wait of a new assignment for a lane")
     tunnels: int = _gauge("Tunnels of routers")
-    listed: int = _gauge("1 while the worker's lease in the catalog holds, as far as it knows")
+    registered: int = _gauge("1 while the worker's lease in the catalog holds, as far as it knows")
 
 
 def export(metrics: Metrics, worker: Worker) -> None:

@@ -17,10 +17,10 @@ from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from libs.tunnel.grpc_carrier import with_attach
-from services.worker.assembly import Place, Unstored, Worker, echo_engine
+from services.worker.endpoint.registration import Registration
 from services.worker.metrics import export
-from services.worker.registration import Registration
 from services.worker.settings import WorkerSettings
+from services.worker.worker import Place, Unstored, Worker, echo_engine
 
 log = get_logger(__name__)
 
@@ -36,7 +36,7 @@ class _Bound:
 
 async def build(settings: WorkerSettings, service: Service) -> None:
     """What `libs.service.lifecycle.main` runs. Raises StartError."""
-    worker_id = settings.worker or socket.gethostname()
+    worker_id = settings.worker_id or socket.gethostname()
     channel = open_channel(settings.catalog, service.transport)
     service.on_close("catalog channel", lambda: channel.close(None))
     registration = Registration(channel, settings.catalog, worker_id)
@@ -48,12 +48,12 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         address = announced(settings.advertise or bound.target)
         return Place(worker_id, settings.zone, address, family(address))
 
-    if settings.echo:
+    if settings.engine == "echo":
         engine = echo_engine(settings)
         worker = Worker(settings, engine, Unstored(engine.pool), registration, place)
     else:
         # Brings torch and the chunk tiers: an echo worker loads neither.
-        from services.worker.engine import model_engine
+        from services.worker.engines.native.factory import model_engine
 
         made = await model_engine(settings, channel, lambda address: open_channel(address, service.transport))
         worker = Worker(settings, made.engine, made.storage, registration, place)

@@ -15,7 +15,7 @@ class WorkerSettings(ServiceSettings):
 
     service: ClassVar[str] = "worker"
 
-    worker: str = Field(
+    worker_id: str = Field(
         "",
         max_length=253,
         description="Stable id of this worker, unique in the cluster; unset: host name",
@@ -37,7 +37,7 @@ class WorkerSettings(ServiceSettings):
         "HuggingFaceTB/SmolLM2-360M-Instruct",
         description="What to serve: a hub id (owner/name), a model folder, a .gguf file, or tiny (a test model)",
     )
-    name: str = Field("", description="Name the model is served under; unset: the last part of its source")
+    served_model_name: str = Field("", description="Name the model is served under; unset: the last part of its source")
     cache_dir: Path = Field(
         Path("~/.cache/segue"), description="Folder for converted models and links to hub downloads"
     )
@@ -49,21 +49,23 @@ class WorkerSettings(ServiceSettings):
     handlers: Literal["batched", "serialized"] = Field(
         "batched", description="How requests are computed: batched over the lanes, or serialized, one at a time"
     )
-    step_tokens: int = Field(512, ge=2, le=65_536, description="Most tokens of one device step, over all lanes")
-    kv_bytes: ByteSize | None = Field(
+    max_num_batched_tokens: int = Field(
+        512, ge=2, le=65_536, description="Most tokens of one device step, over all lanes"
+    )
+    kv_cache_bytes: ByteSize | None = Field(
         None,
         ge=1 << 16,
         description="KV cache size in bytes, such as 2GiB; unset: 1GiB on a CPU, by gpu_memory_utilization on a GPU",
     )
     gpu_memory_utilization: float = Field(
-        0.9, gt=0, le=1, description="Fraction of the GPU's memory for this worker; ignored if kv_bytes is set"
+        0.9, gt=0, le=1, description="Fraction of the GPU's memory for this worker; ignored if kv_cache_bytes is set"
     )
-    route_tokens: int = Field(
+    typical_sequence_tokens: int = Field(
         4_096,
         ge=256,
-        description="Typical length of a conversation, in tokens, for which kv_bytes is split between layers",
+        description="Typical length of a conversation, in tokens, for which kv_cache_bytes is split between layers",
     )
-    page: Literal[16, 32, 64, 128, 256] = Field(16, description="Tokens per page of attention state")
+    page_size: Literal[16, 32, 64, 128, 256] = Field(16, description="Tokens per page of attention state")
     max_control_tasks: int = Field(
         64, ge=1, le=4_096, description="Requests under way, beyond which offers are declined"
     )
@@ -79,7 +81,7 @@ class WorkerSettings(ServiceSettings):
     ram_bytes: ByteSize = Field(
         ByteSize(512 << 20), ge=0, description="Bytes of chunks kept in this machine's memory; 0: none kept"
     )
-    serve_streams: int = Field(8, ge=1, le=1_024, description="Chunk objects sent to other workers at a time")
+    max_peer_streams: int = Field(8, ge=1, le=1_024, description="Chunk objects sent to other workers at a time")
     staging_bytes: ByteSize = Field(
         ByteSize(256 << 20), ge=0, description="Bytes captured from the device that may wait to be written and uploaded"
     )
@@ -88,10 +90,10 @@ class WorkerSettings(ServiceSettings):
         ge=1 << 20,
         description="Bytes fetched for restores that may wait to be copied to the device",
     )
-    hedge_ms: float = Field(
+    min_hedge_delay_ms: float = Field(
         100.0, ge=1, le=600_000, description="Milliseconds before which no read of a chunk counts as late and is hedged"
     )
-    restore_loss_ms: float = Field(
+    restore_slack_ms: float = Field(
         300.0,
         ge=0,
         le=600_000,
@@ -105,7 +107,7 @@ class WorkerSettings(ServiceSettings):
     s3_secret_key: SecretStr = Field(SecretStr(""), description="Secret key of the object store")
     s3_region: str = Field("us-east-1", description="Region that requests are signed for")
 
-    echo: bool = Field(False, description="Serve no model: declared costs and tokens, for trying out and for tests")
+    engine: Literal["native", "echo"] = Field("native", description="Inference engine; echo runs no model")
     echo_prefill_ms: float = Field(0.05, ge=0, le=1_000, description="Echo: milliseconds per prompt token")
     echo_decode_ms: float = Field(5.0, ge=0, le=60_000, description="Echo: milliseconds per decode step")
     echo_context: int = Field(32_768, ge=1, description="Echo: longest sequence, in tokens")
@@ -126,8 +128,8 @@ class WorkerSettings(ServiceSettings):
 
     @model_validator(mode="after")
     def _budgets_fit(self) -> Self:
-        if self.lanes > 1 and self.step_tokens <= self.lanes:
+        if self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
             raise ValueError(
-                f"step_tokens is {self.step_tokens} for {self.lanes} lanes: give it more tokens than lanes"
+                f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes: give it more tokens than lanes"
             )
         return self

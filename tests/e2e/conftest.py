@@ -35,7 +35,7 @@ class Log:
 # No fact is waited for in vain for a machine that is busy with other things.
 ROUTERS = {"lookup_budget_ms": "2000"}
 # In steps as short a prompt token of this model costs so much that hardly a restore looks dearer than computing anew.
-WORKERS = {**UNHURRIED, "step_tokens": "16"}
+WORKERS = {**UNHURRIED, "max_num_batched_tokens": "16"}
 
 
 @pytest.fixture(scope="session")

@@ -22,7 +22,7 @@ def over_ipv6(stage: Stage) -> Process:
     return Process(
         "worker",
         {
-            "worker": OTHER, "name": stage.model, "echo": "true", "catalog": stage.cluster.catalog_target,
+            "worker_id": OTHER, "served_model_name": stage.model, "engine": "echo", "catalog": stage.cluster.catalog_target,
             "listen": f"[::1]:{listen}", "metrics_listen": f"127.0.0.1:{metrics}",
         },
     )  # fmt: skip

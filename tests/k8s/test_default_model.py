@@ -12,7 +12,7 @@ BASE = REPO_ROOT / "k8s" / "base"
 def test_ingress_reads_the_model_that_workers_download() -> None:
     lines = (BASE / "settings.env").read_text().splitlines()
     env = dict(line.split("=", 1) for line in lines if line.startswith("SEGUE_"))
-    assert env["SEGUE_WORKER_MODEL"] == env["SEGUE_WORKER_NAME"] == WorkerSettings().model == DEFAULT_MODEL
+    assert env["SEGUE_WORKER_MODEL"] == env["SEGUE_WORKER_SERVED_MODEL_NAME"] == WorkerSettings().model == DEFAULT_MODEL
     volume = env["SEGUE_WORKER_CACHE_DIR"]
     assert env["SEGUE_INGRESS_MODELS"] == f"{DEFAULT_MODEL}={volume}/{DEFAULT_MODEL.replace('/', '--')}"
     worker, ingress = (

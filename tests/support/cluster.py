@@ -20,7 +20,7 @@ from cli.embedded.cluster import Cluster, ClusterSpec, running
 from cli.embedded.models import DEMO_MODEL
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 
-UNHURRIED = {"kv_bytes": "256MiB", "restore_loss_ms": "60000", "hedge_ms": "60000"}
+UNHURRIED = {"kv_cache_bytes": "256MiB", "restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
 """Workers' settings: no restore is given up and no read overtaken for a machine that is busy with other things."""
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from prove.worker_bench import Bench
-from services.worker.model.tiny import write_tiny
+from services.worker.engines.native.model.tiny import write_tiny
 
 
 @pytest.fixture(scope="session")
@@ -25,5 +25,5 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 async def bench(folder: Path) -> AsyncIterator[Bench]:
-    async with Bench(folder, {"kv_bytes": 16 << 20, "lanes": 4}) as running:
+    async with Bench(folder, {"kv_cache_bytes": 16 << 20, "lanes": 4}) as running:
         yield running

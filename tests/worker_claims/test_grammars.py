@@ -37,7 +37,7 @@ def follows(output: Sequence[int]) -> bool:
 
 @pytest.mark.parametrize("handlers", ["batched", "serialized"])
 async def test_a_named_mask_shapes_the_output_and_goes_on_where_it_was(folder: Path, handlers: str) -> None:
-    values = {"handlers": handlers, "lanes": 2, "kv_bytes": 8 << 20}
+    values = {"handlers": handlers, "lanes": 2, "kv_cache_bytes": 8 << 20}
     prompt = Prose(folder, 8).prompt(50)
     async with Bench(folder, values, masks={"alternating": Alternating}) as bench:
         drawn = Sampling(temperature=1.0, seed=7, grammar="alternating")
@@ -52,7 +52,7 @@ async def test_a_named_mask_shapes_the_output_and_goes_on_where_it_was(folder: P
 
 @pytest.mark.parametrize("handlers", ["batched", "serialized"])
 async def test_an_unknown_grammar_fails_that_request_alone_and_names_it(folder: Path, handlers: str) -> None:
-    values = {"handlers": handlers, "lanes": 2, "kv_bytes": 8 << 20}
+    values = {"handlers": handlers, "lanes": 2, "kv_cache_bytes": 8 << 20}
     async with Bench(folder, values, masks={"alternating": Alternating}) as bench:
         refused = bench.offer(Ask(Prose(folder, 9).prompt(50), 4, fresh_salt(), Sampling(grammar="sonnet")))
         await refused.finished(10.0)

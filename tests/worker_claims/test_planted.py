@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from libs.paging.books import Books
+from libs.paging.pool import PagePool
+from libs.paging.route import Reservation
 from prove import p3_cases, p3_checkpoint_decode, p3_no_starvation, p3_offer_reply, p3_serialized, p3_soak, paths
 from prove.checkpoint_modes import Mode
 from prove.checks import Checks
@@ -18,12 +21,9 @@ from prove.p3_serialized import _Plan, compare
 from prove.page_mixes import play
 from prove.paths import History
 from prove.worker_bench import Ask, Bench, fresh_salt
-from services.worker.pages.books import Books
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Reservation
-from services.worker.runtime.iteration import Batch, Budgets, LaneView, plan
-from services.worker.runtime.job import Event, Finished, Started
-from services.worker.runtime.serial import SerialLoop
+from services.worker.engines.native.runtime.job import Event, Finished, Started
+from services.worker.engines.native.runtime.serial import SerialLoop
+from services.worker.engines.scheduler import Batch, Budgets, LaneView, plan
 from tests.support.prompts import Prose
 from tests.support.reference import Generation, Judge, Tally
 
@@ -44,7 +44,7 @@ async def test_a_wrong_token_and_a_float_tie_are_told_apart(folder: Path, bench:
 async def test_a_wrong_probability_and_a_token_the_mask_forbids_are_seen(folder: Path) -> None:
     prompt = Prose(folder, 3).prompt(40)
     ways = {option.name: option for option in paths.options(5, [7, 8])}
-    async with Bench(folder, {"kv_bytes": 8 << 20}, masks=paths.masks(512)) as bench:
+    async with Bench(folder, {"kv_cache_bytes": 8 << 20}, masks=paths.masks(512)) as bench:
         masked = await paths.sampled(bench, prompt, 6, ways["greedy mask"], fresh_salt())
         told = await paths.sampled(bench, prompt, 6, ways["logprobs"], fresh_salt())
     honest = {"masked": [masked.generation(1)], "told": [told.generation(1)]}
@@ -175,7 +175,7 @@ def test_a_policy_that_starves_prompts_is_noticed(folder: Path, monkeypatch: pyt
         batch = plan(lanes, queue, budgets)
         return Batch(batch.refills, batch.decodes, ()) if batch.decodes else batch
 
-    monkeypatch.setattr("services.worker.runtime.loop.plan", decodes_only)
+    monkeypatch.setattr("services.worker.engines.native.runtime.loop.plan", decodes_only)
     problems, _ = p3_no_starvation.starved(p3_no_starvation.batches_beside_decodes(folder, 40), 40)
     assert problems
 

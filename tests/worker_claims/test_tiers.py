@@ -26,8 +26,8 @@ async def backing(folder, etcd_server, s3_server, tmp_path) -> AsyncIterator[Bac
 async def test_ram_and_peer(backing: Backing) -> None:
     values = {"lanes": 2, "threads": 1}
     async with (
-        Bench(backing.folder, {**values, "kv_bytes": 48 << 20}, backing) as bench,
-        Bench(backing.folder, {**values, "kv_bytes": 3 << 20}, backing) as tight,
+        Bench(backing.folder, {**values, "kv_cache_bytes": 48 << 20}, backing) as bench,
+        Bench(backing.folder, {**values, "kv_cache_bytes": 3 << 20}, backing) as tight,
     ):
         player = Player(bench, tight, Prose(backing.folder, 7), 8)
         first = await player._cold(513)
@@ -43,7 +43,7 @@ async def test_ram_and_peer(backing: Backing) -> None:
 
 
 async def test_a_peer_that_has_nothing_is_a_path_not_taken(backing: Backing) -> None:
-    async with Bench(backing.folder, {"lanes": 2, "threads": 1, "kv_bytes": 48 << 20}, backing) as bench:
+    async with Bench(backing.folder, {"lanes": 2, "threads": 1, "kv_cache_bytes": 48 << 20}, backing) as bench:
         player = Player(bench, bench, Prose(backing.folder, 8), 8)
         first = await player._cold(512)
         origin = bench.chunk_dir

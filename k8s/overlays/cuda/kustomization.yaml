@@ -13,9 +13,9 @@ configMapGenerator:
     literals:
       - SEGUE_WORKER_DEVICE=cuda
       # What is left of the device's memory beside weights and activations: set it for your device and model.
-      - SEGUE_WORKER_KV_BYTES=8GiB
+      - SEGUE_WORKER_KV_CACHE_BYTES=8GiB
       - SEGUE_WORKER_LANES=32
-      - SEGUE_WORKER_STEP_TOKENS=2048
+      - SEGUE_WORKER_MAX_NUM_BATCHED_TOKENS=2048
 patches:
   - target:
       kind: StatefulSet

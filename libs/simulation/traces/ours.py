@@ -219,7 +219,7 @@ class Segue(Policy):
             resident=tuple(resident),
             gone=tuple(gone),
             bytes_per_token=_TOKEN_BYTES,
-            step_tokens=costs.budget_tokens,
+            max_num_batched_tokens=costs.budget_tokens,
         )
 
     def _tier_costs(self, factor: float) -> tuple[TierCost, ...]:

@@ -56,6 +56,11 @@ from libs.controller.worker.events import (
     WorkerEvent,
 )
 from libs.controller.worker.machine import Phase, WorkerMachine
+from libs.paging.admission import Wanted
+from libs.paging.errors import PrefixGoneError, ReservationError
+from libs.paging.pool import PagePool
+from libs.paging.ranges import CheckpointRange
+from libs.paging.route import Continuation
 from libs.service.logs import get_logger
 from libs.supervision import report_crash
 from services.worker.endpoint.outlets import Outlet
@@ -64,7 +69,6 @@ from services.worker.endpoint.restoring import Restoring
 from services.worker.endpoint.spans import Spans
 from services.worker.handlers import (
     Checkpointer,
-    CheckpointRange,
     Job,
     JobAdvanced,
     JobEnded,
@@ -75,10 +79,6 @@ from services.worker.handlers import (
     Restorer,
     Runtime,
 )
-from services.worker.pages.admission import Wanted
-from services.worker.pages.errors import PrefixGoneError, ReservationError
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
 
 log = get_logger(__name__)
 

@@ -21,9 +21,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 from libs.controller.protocol import AssignmentId
+from libs.paging.admission import Awaited
+from libs.paging.pool import PagePool
 from services.worker.handlers import Job, Runtime
-from services.worker.pages.admission import Awaited
-from services.worker.pages.pool import PagePool
 
 
 @dataclass(slots=True, eq=False)

@@ -17,11 +17,12 @@ from libs.continuation.tenancy import owner
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Offer, Tier, TierTokens
 from libs.controller.worker.events import Quiesced, RestoreDone, RestoreFailed, WorkerEvent
+from libs.paging.pool import PagePool
+from libs.paging.tables import NodeFill
 from libs.service import telemetry
 from libs.service.logs import get_logger
 from libs.supervision import spawn
-from services.worker.handlers import LandedNode, NodeFill, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
-from services.worker.pages.pool import PagePool
+from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
 
 log = get_logger(__name__)
 

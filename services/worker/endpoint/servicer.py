@@ -22,10 +22,10 @@ from services.worker.endpoint.errors import (
 )
 from services.worker.endpoint.fetching import fetch_chunk
 from services.worker.endpoint.interpreter import Interpreter
+from services.worker.endpoint.observer import Observer
 from services.worker.endpoint.outlets import DirectOutlet
 from services.worker.endpoint.requests import NO_TENANT, fault
 from services.worker.handlers import LocalChunks
-from services.worker.observation import Observer
 
 _DEFAULT_DEADLINE_MS = 600_000
 _RETRY_AFTER_S = 1.0

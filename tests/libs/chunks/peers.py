@@ -15,7 +15,7 @@ from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
 from services.worker.endpoint.fetching import fetch_chunk
-from services.worker.restore.local_chunks import ServedChunks
+from services.worker.kv_transfer.restore.local_chunks import ServedChunks
 
 EPOCH = 7
 

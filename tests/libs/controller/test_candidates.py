@@ -44,7 +44,7 @@ def stretched(table: tuple[PrefillCost, ...], length: int, step_ms: float) -> fl
     also carries a decode step; as many as a prompt of the bucket's length has.
     """
     longest = next(bucket.up_to_tokens for bucket in table if length <= bucket.up_to_tokens)
-    more = (longest - 1) // heartbeat("any").step_tokens
+    more = (longest - 1) // heartbeat("any").max_num_batched_tokens
     return prefill_cost(table, length) + step_ms * more / longest
 
 

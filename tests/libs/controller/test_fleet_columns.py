@@ -374,6 +374,8 @@ def test_a_planted_table_that_never_looks_again_is_caught() -> None:
 
 def test_prefill_is_predicted_with_each_workers_own_step_size() -> None:
     busy = Load(active=1, decoding=1)
-    fleet = observe(Fleet(), *(heartbeat(f"w{size}", step_tokens=size, load=busy) for size in (512, 2_048, 0)))
+    fleet = observe(
+        Fleet(), *(heartbeat(f"w{size}", max_num_batched_tokens=size, load=busy) for size in (512, 2_048, 0))
+    )
     # 1 ms per prompt token, plus a 20 ms decode in every step but the last.
     assert list(fleet.table().per_token(8_192) * 8_192) == pytest.approx([8_192 + 15 * 20, 8_192 + 3 * 20, 8_192])

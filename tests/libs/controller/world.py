@@ -56,7 +56,7 @@ def heartbeat(worker: str, **changes: object) -> Heartbeat:
         "prefill": (PrefillCost(8_192, 1.0),),
         "decode": (DecodeCost(8, 20.0),),
         "bytes_per_token": 2_048,
-        "step_tokens": 512,
+        "max_num_batched_tokens": 512,
         "snapshot": True,
     }
     return Heartbeat(**{**values, **changes})  # type: ignore[arg-type]

@@ -136,7 +136,12 @@ def processes() -> Iterator[list[Process]]:
 
 
 def worker_process(catalog: Process, **settings: str) -> Process:
-    given = {"worker": f"w-{uuid.uuid4().hex[:8]}", "catalog": catalog.target, "echo": "true", "startup_wait_s": "5"}
+    given = {
+        "worker_id": f"w-{uuid.uuid4().hex[:8]}",
+        "catalog": catalog.target,
+        "engine": "echo",
+        "startup_wait_s": "5",
+    }
     return Process("worker", listening({**given, **settings}))
 
 

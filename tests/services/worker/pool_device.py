@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from libs.controller.protocol import AssignmentId
-from services.worker.handlers import GroupPages, JobPages, NodeFill
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging.sizing import GroupSpec, PageSizes
+from libs.paging.tables import GroupPages, NodeFill
+from services.worker.handlers import JobPages
 
 Slot = tuple[str, int, int] | None
 

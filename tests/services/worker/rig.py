@@ -34,10 +34,10 @@ from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
 from libs.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
 from libs.tunnel.grpc_carrier import dial, with_attach
-from services.worker.assembly import Handlers as ByteHandlers
-from services.worker.assembly import Place, Unstored, Worker, echo_engine
-from services.worker.registration import Registration
+from services.worker.endpoint.registration import Registration
 from services.worker.settings import WorkerSettings
+from services.worker.worker import Handlers as ByteHandlers
+from services.worker.worker import Place, Unstored, Worker, echo_engine
 
 SALT = "ab" * 32
 EPOCH = 1_000
@@ -68,7 +68,7 @@ class Unlisted(Registration):
 def settings(**values: object) -> WorkerSettings:
     """Fast costs: a request of a few tokens takes milliseconds."""
     given: dict[str, object] = {
-        "echo": True, "worker": "w", "echo_prefill_ms": 0.0, "echo_decode_ms": 1.0, "lanes": 2, "step_tokens": 256,
+        "engine": "echo", "worker_id": "w", "echo_prefill_ms": 0.0, "echo_decode_ms": 1.0, "lanes": 2, "max_num_batched_tokens": 256,
         "echo_pages": 256, "heartbeat_s": 0.2,
     }  # fmt: skip
     return WorkerSettings(**{**given, **values})  # type: ignore[arg-type]

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from services.worker.allocator import ARENAS
+from services.worker.engines.native.malloc import ARENAS
 
 _COUNTED = """
 import ctypes, os, sys, tempfile, threading
-from services.worker.allocator import bound_arenas
+from services.worker.engines.native.malloc import bound_arenas
 if sys.argv[1] == "bound" and not bound_arenas():
     sys.exit("not bound")
 libc = ctypes.CDLL(None)

@@ -12,7 +12,7 @@ from libs.controller.protocol import Cancel, DeclineReason, FinishReason, Result
 from libs.controller.worker.machine import Phase
 from libs.service.errors import read_error
 from libs.tunnel import ChannelLimits, CloseReason, TunnelConfig
-from services.worker.echo.model import echo_token
+from services.worker.engines.echo.model import echo_token
 from tests.services.worker.rig import EPOCH, SALT, Exchange, Router, Running, routing, running, until
 
 PROMPT = tuple(range(100, 140))
@@ -116,7 +116,7 @@ async def in_phase(worker: Running, router: Router, phase: Phase, name: str) -> 
 
 PHASES = {
     Phase.QUEUED: {"lanes": 1, "echo_decode_ms": 5.0},
-    Phase.PREFILLING: {"echo_prefill_ms": 2.0, "step_tokens": 8},
+    Phase.PREFILLING: {"echo_prefill_ms": 2.0, "max_num_batched_tokens": 8},
     Phase.DECODING: {"echo_decode_ms": 2.0},
 }
 
@@ -157,7 +157,7 @@ def cancel_of(exchange: Exchange) -> Cancel:
 
 
 async def test_one_iteration_of_many_assignments_is_one_frame() -> None:
-    costs = {"lanes": 16, "step_tokens": 512, "echo_decode_ms": 10.0, "echo_pages": 1024}
+    costs = {"lanes": 16, "max_num_batched_tokens": 512, "echo_decode_ms": 10.0, "echo_pages": 1024}
     async with running(**costs) as worker, routing(worker) as router:
         exchanges = [await router.offer(PROMPT, 30, name=f"r{i}") for i in range(16)]
         await asyncio.gather(*(exchange.finish() for exchange in exchanges))

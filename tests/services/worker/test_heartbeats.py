@@ -28,12 +28,12 @@ async def test_nothing_is_sent_before_an_election_then_a_snapshot_then_changes()
         assert second.load.pages.total == 256
         assert second.prefill
         assert second.lanes == 2
-        assert second.step_tokens == 256
+        assert second.max_num_batched_tokens == 256
 
 
 async def test_residency_travels_as_changes_that_a_router_can_follow() -> None:
     """The index a router builds from changes equals what a snapshot says, through inflight, arrival and eviction."""
-    costs = {"heartbeat_s": 0.02, "echo_prefill_ms": 0.2, "step_tokens": 64, "echo_pages": 100}
+    costs = {"heartbeat_s": 0.02, "echo_prefill_ms": 0.2, "max_num_batched_tokens": 64, "echo_pages": 100}
     async with running(**costs) as worker, routing(worker, "router-a") as router:
         router.elect()
         await router.beat()

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from libs.controller.protocol import Gone, Tier
-from services.worker.assembly import Unstored
 from services.worker.handlers import InMemory, MemoryChanges
+from services.worker.worker import Unstored
 from tests.services.worker.rig import running
 
 FINGERPRINT = "ab" * 32

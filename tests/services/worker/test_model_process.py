@@ -58,8 +58,8 @@ async def test_a_chat_goes_on_at_another_worker_and_after_a_kill(
     cache = os.environ.get("SEGUE_TEST_MODEL_CACHE", str(tmp_path / "models"))
     workers = [
         worker_process(
-            catalog, echo="false", model="tiny", cache_dir=cache, chunk_dir=str(tmp_path / f"chunks{number}"),
-            kv_bytes="32MiB", device="cpu", threads="1", **s3_settings,
+            catalog, engine="native", model="tiny", cache_dir=cache, chunk_dir=str(tmp_path / f"chunks{number}"),
+            kv_cache_bytes="32MiB", device="cpu", threads="1", **s3_settings,
         )
         for number in range(2)
     ]  # fmt: skip

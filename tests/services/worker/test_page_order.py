@@ -8,11 +8,11 @@ import pytest
 
 from libs.continuation.chain import plan
 from libs.controller.catalog_facts import Chunk, Node
-from services.worker.pages.admission import Wanted
-from services.worker.pages.frames import Frames
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging.admission import Wanted
+from libs.paging.frames import Frames
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from tests.services.worker.pool_device import key
 
 OF = Continuation("ff", "11" * 32, "")

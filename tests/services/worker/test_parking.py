@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from libs.contracts.segue.v1 import common_pb2, worker_pb2
 from libs.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, ResultStatus, Tier
 from libs.controller.worker.machine import Phase
+from libs.paging.admission import Awaited, Wanted, _common
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from services.worker.endpoint.parking import Parking
 from services.worker.handlers import Job, QueueState, RestoreEnd, Runtime
-from services.worker.pages.admission import Awaited, Wanted, _common
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
 from tests.services.worker.pool_device import key
 from tests.services.worker.rig import SALT, Exchange, Running, routing, running, until
 from tests.services.worker.test_restoring import Scripted, chain, scripted
@@ -28,7 +28,7 @@ from tests.services.worker.test_restoring import Scripted, chain, scripted
 PROMPT = tuple(range(1_500))
 SHARED = 1_280
 """Its full chunks."""
-COSTS = {"echo_prefill_ms": 0.1, "step_tokens": 64, "lanes": 4, "echo_pages": 2_048}
+COSTS = {"echo_prefill_ms": 0.1, "max_num_batched_tokens": 64, "lanes": 4, "echo_pages": 2_048}
 
 
 def parked(worker: Running) -> int:

@@ -25,16 +25,18 @@ from hypothesis.stateful import (
 
 from libs.continuation.chain import chunks_after, tails_after
 from libs.controller.catalog_facts import Chunk, Node
-from services.worker.handlers import CheckpointRange, JobPages, Lease, NodeFill
-from services.worker.pages.admission import Admission, Wanted
-from services.worker.pages.books import Books
-from services.worker.pages.errors import InsufficientPagesError
-from services.worker.pages.frames import Frames, PageState
-from services.worker.pages.pool import PagePool
-from services.worker.pages.residency import Match
-from services.worker.pages.restores import Restores
-from services.worker.pages.route import Continuation, Reservation, Route
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging.admission import Admission, Wanted
+from libs.paging.books import Books
+from libs.paging.errors import InsufficientPagesError
+from libs.paging.frames import Frames, PageState
+from libs.paging.pool import PagePool
+from libs.paging.ranges import CheckpointRange
+from libs.paging.residency import Match
+from libs.paging.restores import Restores
+from libs.paging.route import Continuation, Reservation, Route
+from libs.paging.sizing import GroupSpec, PageSizes
+from libs.paging.tables import NodeFill
+from services.worker.handlers import JobPages, Lease
 from tests.services.worker.pool_device import Device, Slot, key, prefix_marks
 
 PICK = st.integers(0, 1 << 16)

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from services.worker.pages.admission import Wanted
-from services.worker.pages.errors import InsufficientPagesError
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging.admission import Wanted
+from libs.paging.errors import InsufficientPagesError
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from tests.services.worker.pool_device import key
 
 ROOTS = ("11" * 32, "22" * 32)

@@ -13,11 +13,11 @@ from libs.controller.candidates import plan, variant
 from libs.controller.coverage import covered
 from libs.controller.fleet import Fleet
 from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
-from services.worker.pages import residency
-from services.worker.pages.admission import Wanted
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging import residency
+from libs.paging.admission import Wanted
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from tests.libs.controller.world import MODEL, SALT, a_request, heartbeat, observe
 from tests.services.worker import rig
 from tests.services.worker.pool_device import Device, key, prefix_marks

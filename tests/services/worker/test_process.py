@@ -18,8 +18,8 @@ from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, w
 from libs.controller.catalog_facts import Endpoint
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
-from services.worker.echo.model import echo_model
-from services.worker.registration import CatalogAbsentError, DuplicateWorkerError, Registration
+from services.worker.endpoint.registration import CatalogAbsentError, DuplicateWorkerError, Registration
+from services.worker.engines.echo.model import echo_model
 from tests.services.worker.conftest import Process, catalog_process, worker_process
 from tests.services.worker.rig import until
 from tests.support.paths import REPO_ROOT
@@ -174,13 +174,13 @@ print(json.dumps({"tokens": tokens, "heavy": heavy}))
     ("given", "words"),
     [
         ({"lanes": "0"}, ["SEGUE_WORKER_LANES", "0"]),
-        ({"lanes": "8", "step_tokens": "8"}, ["step_tokens", "8 lanes"]),
-        ({"kv_byte": "1GiB"}, ["SEGUE_WORKER_KV_BYTE", "SEGUE_WORKER_KV_BYTES"]),
+        ({"lanes": "8", "max_num_batched_tokens": "8"}, ["max_num_batched_tokens", "8 lanes"]),
+        ({"kv_byte": "1GiB"}, ["SEGUE_WORKER_KV_BYTE", "SEGUE_WORKER_KV_CACHE_BYTES"]),
         ({"s3_endpoint": "nonsense"}, ["http://HOST:PORT"]),
     ],
 )
 def test_wrong_settings_end_the_start_with_what_to_change(given: dict[str, str], words: list[str]) -> None:
-    process = Process("worker", {"echo": "true", **given}).start()
+    process = Process("worker", {"engine": "echo", **given}).start()
     assert process.wait() == 2
     for word in words:
         assert word in process.output

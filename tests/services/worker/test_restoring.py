@@ -12,10 +12,10 @@ from libs.continuation.chain import plan, root
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import DeclineReason, ResultStatus, Tier, TierTokens
 from libs.controller.worker.machine import Phase
+from libs.paging.pool import PagePool
 from libs.tunnel import CloseReason
 from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
-from services.worker.pages.pool import PagePool
-from services.worker.unstored import NoCheckpointer, NoChunks, NoMemory, NoTiers
+from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoTiers
 from tests.services.worker.rig import SALT, Running, routing, running, until
 
 PROMPT = tuple(range(1_500))

@@ -10,16 +10,16 @@ from libs.continuation.chain import chunks_after
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import AssignmentId, ResultStatus, Tier
 from libs.controller.worker.machine import Phase
-from services.worker.pages.admission import Wanted
-from services.worker.pages.eviction import EvictionReason
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
+from libs.paging.admission import Wanted
+from libs.paging.eviction import EvictionReason
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from tests.services.worker.pool_device import key
 from tests.services.worker.rig import routing, running, until
 
 DOCUMENT = tuple(range(1_000))
-COSTS = {"echo_prefill_ms": 0.1, "step_tokens": 64, "lanes": 4}
+COSTS = {"echo_prefill_ms": 0.1, "max_num_batched_tokens": 64, "lanes": 4}
 
 
 async def test_the_same_prompt_at_the_same_time_is_computed_once() -> None:
@@ -111,10 +111,8 @@ def test_every_boundary_that_is_held_is_found(windows: tuple[int, ...], length: 
 
 def test_a_hash_alone_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """With every chunk hashed alike, tokens still decide."""
-    monkeypatch.setattr(
-        "services.worker.pages.pool.chunk_hashes", lambda root, tokens: ["ab" * 32] * (len(tokens) // 256)
-    )
-    monkeypatch.setattr("services.worker.pages.residency.node_hash", lambda parent, tokens: "ab" * 32)
+    monkeypatch.setattr("libs.paging.pool.chunk_hashes", lambda root, tokens: ["ab" * 32] * (len(tokens) // 256))
+    monkeypatch.setattr("libs.paging.residency.node_hash", lambda parent, tokens: "ab" * 32)
     pool = pool_of(0)
     computed(pool, 1, DOCUMENT[:512])
     assert computed(pool, 2, tuple(reversed(DOCUMENT))[:513]) == 0

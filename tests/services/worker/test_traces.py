@@ -14,10 +14,10 @@ from libs.controller.protocol import (
     Tier,
     TraceContext,
 )
+from libs.paging.ranges import CheckpointRange
 from libs.service import telemetry
 from services.worker.endpoint.spans import Spans
-from services.worker.handlers import CheckpointRange
-from services.worker.unstored import NoCheckpointer, NoChunks, NoMemory, NoRestorer, NoTiers
+from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoRestorer, NoTiers
 from tests.services.worker.rig import routing, running
 from tests.support.otlp import otlp_receiver
 

@@ -192,7 +192,7 @@ class TierCost(_message.Message):
     def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ..., break_even_tokens: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("version", "worker", "epoch", "sequence", "node", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "step_tokens")
+    __slots__ = ("version", "worker", "epoch", "sequence", "node", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -211,7 +211,7 @@ class Heartbeat(_message.Message):
     GONE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    STEP_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MAX_NUM_BATCHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     version: int
     worker: str
     epoch: int
@@ -230,8 +230,8 @@ class Heartbeat(_message.Message):
     gone: _containers.RepeatedCompositeFieldContainer[Gone]
     snapshot: bool
     bytes_per_token: int
-    step_tokens: int
-    def __init__(self, version: _Optional[int] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., node: _Optional[str] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., step_tokens: _Optional[int] = ...) -> None: ...
+    max_num_batched_tokens: int
+    def __init__(self, version: _Optional[int] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., node: _Optional[str] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()
@@ -270,7 +270,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeResponse(_message.Message):
-    __slots__ = ("endpoint", "models", "observation", "pages", "disk_bytes", "disk_cap_bytes", "checkpoints_pending", "checkpoints_dropped", "assignments")
+    __slots__ = ("endpoint", "models", "observation", "pages", "disk_bytes", "disk_cap_bytes", "checkpoints_pending", "checkpoints_deferred", "assignments")
     class PagesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -285,7 +285,7 @@ class DescribeResponse(_message.Message):
     DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_CAP_BYTES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINTS_PENDING_FIELD_NUMBER: _ClassVar[int]
-    CHECKPOINTS_DROPPED_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINTS_DEFERRED_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     endpoint: _catalog_pb2.Endpoint
     models: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.Model]
@@ -294,9 +294,9 @@ class DescribeResponse(_message.Message):
     disk_bytes: int
     disk_cap_bytes: int
     checkpoints_pending: int
-    checkpoints_dropped: int
+    checkpoints_deferred: int
     assignments: _containers.RepeatedCompositeFieldContainer[_common_pb2.AssignmentId]
-    def __init__(self, endpoint: _Optional[_Union[_catalog_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_catalog_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., checkpoints_dropped: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
+    def __init__(self, endpoint: _Optional[_Union[_catalog_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_catalog_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., checkpoints_deferred: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("grace_ms",)

@@ -22,8 +22,8 @@ from typing import Any
 
 from libs.chunks import directory_files, local, object_store
 from libs.chunks.object_store import Bucket
-from services.worker.checkpoint import facts
-from services.worker.placement import promoter
+from services.worker.kv_transfer.checkpoint import facts
+from services.worker.kv_transfer.placement import promoter
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import Model, draw_tokens, worker
 

@@ -28,24 +28,17 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc, worker_pb2_grpc
 from libs.controller.catalog_facts import Chunk, Node, Receipt, Replica, ReplicaState
 from libs.controller.protocol import AssignmentId, PrefillCost
+from libs.paging.ranges import CheckpointRange, LeaseHeldError
+from libs.paging.tables import GroupPages, NodeFill
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
-from services.worker.checkpoint.settings import CheckpointSettings
-from services.worker.handlers import (
-    CheckpointRange,
-    GroupPages,
-    LandedNode,
-    LeaseHeldError,
-    NodeFill,
-    PageLeases,
-    RestoreOutcome,
-    RestorePlan,
-)
-from services.worker.placement.settings import PromoterSettings
-from services.worker.restore.settings import RestoreSettings
-from services.worker.runtime.kv import KVStore
-from services.worker.storage import DirectorySettings, Storage, StorageSettings, open_storage
+from services.worker.engines.native.runtime.kv import KVStore
+from services.worker.handlers import LandedNode, PageLeases, RestoreOutcome, RestorePlan
+from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
+from services.worker.kv_transfer.placement.settings import PromoterSettings
+from services.worker.kv_transfer.restore.settings import RestoreSettings
+from services.worker.kv_transfer.storage import DirectorySettings, Storage, StorageSettings, open_storage
 from tests.libs.chunks.peers import FetchOnly
 
 PAGE = 16

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from libs.continuation.layout import LayerSpec, Layout
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import AssignmentId, PrefillCost
-from services.worker.handlers import GroupPages, NodeFill, RestorePlan
-from services.worker.restore.budget import Budget, compute_ms, usable_ends
+from libs.paging.tables import GroupPages, NodeFill
+from services.worker.handlers import RestorePlan
+from services.worker.kv_transfer.restore.budget import Budget, compute_ms, usable_ends
 
 FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
 MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])

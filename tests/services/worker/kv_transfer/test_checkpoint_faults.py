@@ -10,8 +10,8 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.transaction import Delete
-from services.worker.checkpoint.settings import CheckpointSettings
-from services.worker.storage import StorageError
+from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
+from services.worker.kv_transfer.storage import StorageError
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import Model, at, draw_tokens, worker
@@ -42,7 +42,7 @@ async def test_full_staging_skips_and_goes_on_in_order(catalog, model, bucket, t
             most = max(most, one.storage.counts.checkpoint.staged_bytes)
             await asyncio.sleep(0.001)
         assert 0 < most <= settings.staging_bytes
-        assert one.storage.checkpointer.counts().dropped >= len(ranges) - 2
+        assert one.storage.checkpointer.counts().deferred >= len(ranges) - 2
         assert ends(one.pool, ranges) == [True] * 8
         assert [what for what, _ in one.pool.ends] == ranges
         assert len(await one.lookup(tokens)) == 8
@@ -55,8 +55,8 @@ async def test_a_range_that_is_gone_takes_its_children_along(catalog, model, buc
         one.pool.hold([ranges[0], ranges[2], ranges[3]])
         assert await one.checkpoint(ranges) == 3
         assert ends(one.pool, ranges) == [True, False, False, False]
-        assert one.storage.counts.checkpoint.lost_not_resident == 1
-        assert one.storage.counts.checkpoint.lost_orphans == 2
+        assert one.storage.counts.checkpoint.dropped_not_resident == 1
+        assert one.storage.counts.checkpoint.dropped_orphans == 2
         assert len(await one.lookup(tokens)) == 1
         # What is offered behind it later is lost at once; offered from its beginning again, it all goes through.
         again = model.ranges(tokens)
@@ -122,7 +122,7 @@ async def test_patience_ends(catalog, model, bucket, tmp_path):
         assert time.monotonic() - started < 4
         assert ends(one.pool, ranges) == [False] * 3
         await until(lambda: one.storage.counts.checkpoint.staged_bytes == 0)
-        assert one.storage.counts.checkpoint.lost_too_late >= 1
+        assert one.storage.counts.checkpoint.dropped_too_late >= 1
 
 
 async def test_drain_ends_in_time_and_close_gives_up_the_rest(catalog, model, bucket, tmp_path):
@@ -152,7 +152,7 @@ async def test_a_range_the_catalog_refuses_is_lost_and_its_batch_is_not(catalog,
         # Its first two ranges are never offered, so that the third has no parent.
         assert await one.checkpoint([*good, *bad[2:]]) == 2
         assert ends(one.pool, [*good, *bad[2:]]) == [True, True, False, False]
-        assert one.storage.counts.checkpoint.lost_refused == 1
+        assert one.storage.counts.checkpoint.dropped_refused == 1
 
 
 async def test_an_unregistered_model_waits_for_its_registration(catalog, bucket, tmp_path):

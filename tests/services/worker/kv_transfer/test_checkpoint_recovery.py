@@ -15,16 +15,16 @@ from libs.chunks.object_store import ObjectStore
 from libs.continuation.chain import root
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.paging.admission import Wanted
+from libs.paging.pool import PagePool
+from libs.paging.route import Continuation
+from libs.paging.sizing import GroupSpec, PageSizes
 from services.catalog.gc.ownership import BucketOwnership
-from services.worker.checkpoint.capture import Capturer
-from services.worker.checkpoint.mover import Mover
-from services.worker.checkpoint.settings import CheckpointSettings
+from services.worker.engines.native.runtime.kv import KVStore
 from services.worker.handlers import RestoreEnd
-from services.worker.pages.admission import Wanted
-from services.worker.pages.pool import PagePool
-from services.worker.pages.route import Continuation
-from services.worker.pages.sizing import GroupSpec, PageSizes
-from services.worker.runtime.kv import KVStore
+from services.worker.kv_transfer.checkpoint.capture import Capturer
+from services.worker.kv_transfer.checkpoint.mover import Mover
+from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import LAYOUT, OWNER, PAGE, Bench, draw_tokens, worker
 from tests.services.worker.pool_device import key
@@ -60,7 +60,7 @@ class Server:
     async def idle(self) -> None:
         # Not `drain`, which has a retry of its own.
         await until(lambda: self.metrics.pending == 0 and self.metrics.staged_bytes == 0)
-        assert self.metrics.offered == self.metrics.durable + self.metrics.lost
+        assert self.metrics.offered == self.metrics.durable + self.metrics.dropped
 
 
 @pytest.fixture
@@ -125,8 +125,8 @@ async def test_three_times_the_kv_cache_is_served_while_the_store_is_stalled(sta
                 advertised = server.pool.largest()
                 assert advertised.free + advertised.evictable == PAGES
             # Eight prompts of four chunks were evicted, and one chunk had reached staging.
-            await until(lambda: server.metrics.lost_evicted == 31)
-            assert (server.metrics.durable, server.metrics.lost) == (0, 31)
+            await until(lambda: server.metrics.dropped_evicted == 31)
+            assert (server.metrics.durable, server.metrics.dropped) == (0, 31)
         await server.idle()
         assert [len(await server.bench.lookup(prompt)) for prompt in prompts] == [1] + [0] * 7 + [4] * 4
         server.serve(prompts[1])
@@ -141,7 +141,7 @@ async def test_a_branch_checkpoints_the_prefix_of_an_evicted_route(start):
         server.serve(draw_tokens(1_536, seed=3))
         server.serve(draw_tokens(1_536, seed=4))
         await assert_durable(server, branch)
-        assert (server.metrics.lost_evicted, server.metrics.backfilled) == (6, 3)
+        assert (server.metrics.dropped_evicted, server.metrics.backfilled) == (6, 3)
 
 
 async def test_ancestors_that_timed_out_are_checkpointed_with_the_next_turn(start):
@@ -150,8 +150,8 @@ async def test_ancestors_that_timed_out_are_checkpointed_with_the_next_turn(star
             server.serve(CHAT[:600])
             later = server.checkpointer._clock() + 3_600
             server.checkpointer._clock = lambda: later
-            await until(lambda: server.metrics.lost == 3)
-        assert (server.metrics.lost_too_late, server.metrics.backfilled) == (1, 0)
+            await until(lambda: server.metrics.dropped == 3)
+        assert (server.metrics.dropped_too_late, server.metrics.backfilled) == (1, 0)
         assert server.serve(CHAT) == 600
         await assert_durable(server, CHAT)
 
@@ -170,7 +170,7 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
             assert not await server.bench.lookup(CHAT)
         assert server.serve(CHAT) == 1_000
         assert await server.checkpointer.drain(60) == 0
-        assert (server.metrics.lost_refused, server.metrics.backfilled, server.metrics.offered_again) == (1, 7, 0)
+        assert (server.metrics.dropped_refused, server.metrics.backfilled, server.metrics.offered_again) == (1, 7, 0)
         await assert_durable(server, CHAT)
 
 
@@ -197,7 +197,7 @@ async def test_checkpointing_continues_after_an_unexpected_error(start, monkeypa
             patch.setattr(owner, method, Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
             server.serve(CHAT[:256])
             await server.idle()
-        assert server.metrics.lost_failed == 2, "one attempt and one retry"
+        assert server.metrics.dropped_failed == 2, "one attempt and one retry"
         assert server.serve(CHAT[:600]) == 256
         await assert_durable(server, CHAT[:600])
 
@@ -209,6 +209,6 @@ async def test_a_range_orphaned_during_its_capture_is_not_uploaded(start):
             await until(capturing.is_set)
             captured = server.metrics.captured_bytes
             server.checkpointer._clock = lambda: float("inf")
-            await until(lambda: server.metrics.lost_orphans == 1)
+            await until(lambda: server.metrics.dropped_orphans == 1)
         await server.idle()
         assert server.metrics.captured_bytes == captured

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from services.worker.checkpoint.settings import CheckpointSettings
 from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import FULL, PagesOf, at, draw_tokens, same, worker
 from tests.support.fault_proxy import FaultProxy
@@ -24,7 +24,7 @@ async def given_up(one, proxy) -> list:
     for what in ranges:
         one.storage.checkpointer.offer(what)
     metrics = one.storage.checkpointer.metrics
-    await until(lambda: metrics.lost == len(ranges) and metrics.pending == 0)
+    await until(lambda: metrics.dropped == len(ranges) and metrics.pending == 0)
     await until(lambda: metrics.staged_bytes == 0)
     one.pool.where.clear()
     proxy.refuse = False

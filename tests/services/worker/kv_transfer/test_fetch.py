@@ -14,10 +14,11 @@ from hypothesis import strategies as st
 from libs.chunks.cost import CostMeter, Price
 from libs.chunks.errors import AbortedError, MissingObjectError, SlowTierError, UnreachableError
 from libs.chunks.tier import MemoryHeld, TierKind, Transfer
-from services.worker.handlers import GroupPages, RestoreEnd
-from services.worker.restore.needs import ObjectNeed
-from services.worker.restore.settings import RestoreCounts, RestoreSettings
-from services.worker.restore.sources import Fetch, Localized, Sources, Tiers
+from libs.paging.tables import GroupPages
+from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.restore.needs import ObjectNeed
+from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
+from services.worker.kv_transfer.restore.sources import Fetch, Localized, Sources, Tiers
 from tests.libs.chunks.samples import sample
 from tests.services.catalog.support.server import until
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from libs.controller.protocol import AssignmentId
-from services.worker.checkpoint.ledger import End, Entry, Ledger, Settlement, Stage
-from services.worker.handlers import CheckpointRange
+from libs.paging.ranges import CheckpointRange
+from services.worker.kv_transfer.checkpoint.ledger import End, Entry, Ledger, Settlement, Stage
 
 GROUPS = frozenset({"full", "w"})
 

@@ -10,8 +10,8 @@ from libs.continuation.errors import ContentMismatchError
 from libs.continuation.layout import LayerGroup, Layout
 from libs.controller.protocol import Gone, Heartbeat, Resident, Tier
 from libs.controller.residency import ResidencyIndex
-from services.worker.restore import memory_journal
-from services.worker.restore.memory_journal import MemoryJournal
+from services.worker.kv_transfer.restore import memory_journal
+from services.worker.kv_transfer.restore.memory_journal import MemoryJournal
 from tests.libs.chunks.samples import sample
 
 GROUPS = (LayerGroup(None, 1, 16, "float32", (0,)), LayerGroup(512, 1, 16, "float32", (1,)))

@@ -20,15 +20,15 @@ from libs.continuation.object_format import ObjectMetadata, object_format
 from libs.continuation.objects import encode_object, view_object
 from libs.contracts.segue.v1 import worker_pb2
 from libs.controller.protocol import PrefillCost, Tier
-from services.worker.checkpoint.capture import Capturer, largest_header
-from services.worker.checkpoint.kept import KeptObjects
-from services.worker.handlers import GroupPages
-from services.worker.restore.fragments import fragments
-from services.worker.restore.local_chunks import PIECE_BYTES, ServedChunks
-from services.worker.restore.measurements import MAX_TOKENS, StorageMeasurements, break_even
-from services.worker.restore.upload import InPlace, PinnedRing, Uploader
-from services.worker.restore.whole import WholeRestores
-from services.worker.runtime.kv import KVStore
+from libs.paging.tables import GroupPages
+from services.worker.engines.native.runtime.kv import KVStore
+from services.worker.kv_transfer.checkpoint.capture import Capturer, largest_header
+from services.worker.kv_transfer.checkpoint.kept import KeptObjects
+from services.worker.kv_transfer.restore.fragments import fragments
+from services.worker.kv_transfer.restore.local_chunks import PIECE_BYTES, ServedChunks
+from services.worker.kv_transfer.restore.measurements import MAX_TOKENS, StorageMeasurements, break_even
+from services.worker.kv_transfer.restore.upload import InPlace, PinnedRing, Uploader
+from services.worker.kv_transfer.restore.whole import WholeRestores
 from tests.libs.chunks.samples import sample
 from tests.services.worker.kv_transfer.rig import LAYOUT, Model, PagesOf, Pool, draw_tokens
 

@@ -12,7 +12,7 @@ from minio import Minio
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.protocol import Tier
 from services.worker.handlers import RestoreEnd
-from services.worker.placement.settings import PromoterSettings
+from services.worker.kv_transfer.placement.settings import PromoterSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import at, draw_tokens, worker

@@ -15,7 +15,7 @@ from minio import Minio
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import Tier
 from services.worker.handlers import RestoreEnd
-from services.worker.restore.settings import RestoreSettings
+from services.worker.kv_transfer.restore.settings import RestoreSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import PagesOf, at, draw_tokens, same, worker
 from tests.support.fault_proxy import Direction, FaultProxy
@@ -149,7 +149,7 @@ async def test_the_store_away_is_a_bounded_wait(catalog, model, bucket, tmp_path
         started = time.monotonic()
         outcome, _ = await other.restore(other.plan(nodes, TOKENS))
         assert outcome.end is RestoreEnd.UNAVAILABLE and time.monotonic() - started < QUICK.fetch_timeout_s / 2
-        assert other.storage.counts.restore.resting > 0
+        assert other.storage.counts.restore.source_cooldowns > 0
         # … and when it is back, all is well by itself.
         proxy.heal()
         proxy.reset()

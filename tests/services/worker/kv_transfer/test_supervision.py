@@ -2,11 +2,11 @@
 
 import pytest
 
-from services.worker.checkpoint.checkpointer import ChunkCheckpointer
-from services.worker.checkpoint.replicas import ReplicaReporter
-from services.worker.peers import PeerBook
-from services.worker.placement.promoter import Promoter
-from services.worker.placement.uses import UseReporter
+from services.worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from services.worker.kv_transfer.checkpoint.replicas import ReplicaReporter
+from services.worker.kv_transfer.peers import PeerBook
+from services.worker.kv_transfer.placement.promoter import Promoter
+from services.worker.kv_transfer.placement.uses import UseReporter
 from tests.services.worker.kv_transfer.rig import worker
 from tests.support.crashes import recorded_crashes
 

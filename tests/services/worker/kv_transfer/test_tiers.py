@@ -15,7 +15,7 @@ from libs.chunks import directory_files
 from libs.controller.catalog_facts import Replica, ReplicaState
 from libs.controller.protocol import PrefillCost, Tier
 from services.worker.handlers import RestoreEnd
-from services.worker.restore.settings import RestoreSettings
+from services.worker.kv_transfer.restore.settings import RestoreSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
 from tests.services.worker.kv_transfer.rig import PagesOf, at, draw_tokens, introduce, same, serving, worker
@@ -358,7 +358,7 @@ async def test_what_would_take_longer_than_computing_is_not_begun(catalog, model
         gets = other.storage.counts.store.gets
         outcome, _ = await other.restore(other.plan(nodes, TOKENS))
         assert (outcome.end, outcome.boundary) == (RestoreEnd.UNAVAILABLE, 0) and "quicker" in outcome.detail
-        assert other.storage.counts.restore.not_begun == 1 and other.storage.counts.store.gets == gets
+        assert other.storage.counts.restore.skipped == 1 and other.storage.counts.store.gets == gets
 
 
 # --- a full disk ---

@@ -13,8 +13,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
-from services.worker.model.load import LoadedModel, load
-from services.worker.model.tiny import write_tiny
+from services.worker.engines.native.model.load import LoadedModel, load
+from services.worker.engines.native.model.tiny import write_tiny
 from tests.services.worker.engines.native.harness import Harness, Subject
 
 

@@ -11,13 +11,23 @@ from typing import Any
 
 import torch
 
-from services.worker.model.load import LoadedModel
-from services.worker.runtime.iteration import Budgets
-from services.worker.runtime.job import Event, Failed, Finished, FixedPages, Job, JobPages, Prefilled, Quiesced, Token
-from services.worker.runtime.kv import KVStore
-from services.worker.runtime.loop import DeviceLoop
-from services.worker.runtime.sampling import Sampling
-from services.worker.runtime.step import first_page
+from services.worker.engines.native.model.load import LoadedModel
+from services.worker.engines.native.runtime.job import (
+    Event,
+    Failed,
+    Finished,
+    FixedPages,
+    Job,
+    JobPages,
+    Prefilled,
+    Quiesced,
+    Token,
+)
+from services.worker.engines.native.runtime.kv import KVStore
+from services.worker.engines.native.runtime.loop import DeviceLoop
+from services.worker.engines.native.runtime.sampling import Sampling
+from services.worker.engines.native.runtime.step import first_page
+from services.worker.engines.scheduler import Budgets
 
 PAGE = 16
 DEADLINE_S = 60.0

@@ -11,10 +11,10 @@ import torch
 from transformers import LlamaConfig
 
 from libs.service.errors import StartError
-from services.worker import engine
-from services.worker.device import explain_cuda_errors, kv_cache_bytes
-from services.worker.model.descriptor import describe
-from services.worker.model.load import LoadedModel, resolve_device, resolve_dtype
+from services.worker.engines.native import factory as engine
+from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
+from services.worker.engines.native.model.descriptor import describe
+from services.worker.engines.native.model.load import LoadedModel, resolve_device, resolve_dtype
 from services.worker.settings import WorkerSettings
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
@@ -48,18 +48,18 @@ def test_default_kv_cache_holds_the_default_models_context() -> None:
     settings = WorkerSettings()
     assert settings.model == "HuggingFaceTB/SmolLM2-360M-Instruct", "update the shape below"
     config = LlamaConfig(hidden_size=960, num_hidden_layers=32, num_attention_heads=15, num_key_value_heads=5)
-    assert kv_cache_bytes(settings, CPU) >= 1.5 * 8192 * describe(config).layout("float32").bytes_per_token
+    assert choose_kv_cache_bytes(settings, CPU) >= 1.5 * 8192 * describe(config).layout("float32").bytes_per_token
 
 
 def test_gpu_kv_cache_fits_the_workers_share(monkeypatch: pytest.MonkeyPatch) -> None:
     def size_gib(free: int, weights: int, **settings: object) -> float:
         monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free * GIB, 20 * GIB))
         monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: weights * GIB)
-        return kv_cache_bytes(WorkerSettings(gpu_memory_utilization=0.4, **settings), CUDA) / GIB
+        return choose_kv_cache_bytes(WorkerSettings(gpu_memory_utilization=0.4, **settings), CUDA) / GIB
 
     assert size_gib(free=17, weights=3) == size_gib(free=10, weights=3) == 4, "start order does not matter"
     assert size_gib(free=2, weights=3) < 2
-    assert size_gib(free=17, weights=3, kv_bytes="12GiB") == 12
+    assert size_gib(free=17, weights=3, kv_cache_bytes="12GiB") == 12
     with pytest.raises(StartError, match=r"9\.0 GiB.*8\.0 GiB.*fewer workers.*--device cpu"):
         size_gib(free=11, weights=9)
 
@@ -78,7 +78,9 @@ async def test_cuda_failure_while_allocating_suggests_cpu(
 ) -> None:
     monkeypatch.setattr(engine, "KVStore", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
-        await engine.engine_of(WorkerSettings(kv_bytes="8MiB"), tmp_path, replace(model, device=CUDA), Mock(), Mock())
+        await engine.engine_of(
+            WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA), Mock(), Mock()
+        )
 
 
 def test_cpu_errors_pass_through() -> None:

@@ -7,7 +7,7 @@ import random
 import pytest
 import torch
 
-from services.worker.runtime.job import Finished, Prefilled, Token
+from services.worker.engines.native.runtime.job import Finished, Prefilled, Token
 from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
 
 TIE = 1e-4

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from services.worker.model.load import LoadedModel
-from services.worker.runtime.attention import StepState
-from services.worker.runtime.errors import DeviceFailedError, RuntimeClosedError
-from services.worker.runtime.job import Failed, Quiesced
+from services.worker.engines.native.model.load import LoadedModel
+from services.worker.engines.native.runtime.attention import StepState
+from services.worker.engines.native.runtime.errors import DeviceFailedError, RuntimeClosedError
+from services.worker.engines.native.runtime.job import Failed, Quiesced
 from tests.services.worker.engines.native.harness import Harness, Subject
 from tests.services.worker.engines.native.test_serial import serialized
 from tests.support.crashes import recorded_crashes

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from services.worker.engine import compute_of
-from services.worker.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
-from services.worker.runtime.job import Event, Failed, Finished, Job, Prefilled, Quiesced, Started, Token
-from services.worker.runtime.measurements import Meter
-from services.worker.runtime.sampling import Sampling
+from services.worker.engines.native.factory import compute_of
+from services.worker.engines.native.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
+from services.worker.engines.native.runtime.job import Event, Failed, Finished, Job, Prefilled, Quiesced, Started, Token
+from services.worker.engines.native.runtime.measurements import Meter
+from services.worker.engines.native.runtime.sampling import Sampling
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
 
@@ -121,7 +121,7 @@ async def test_what_the_first_prompt_compiles_is_no_price(
 
     monkeypatch.setattr(Meter, "iteration", book)
     settings = WorkerSettings.model_validate(
-        {"worker": "w", "model": str(folders["tiny"]), "kv_bytes": "16MiB", "handlers": handlers, "threads": 1}
+        {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "handlers": handlers, "threads": 1}
     )
     runtime = compute_of(settings, folders["tiny"], tiny.model).runtime
     runtime.start(lambda _: None)

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from services.worker.runtime.measurements import (
+from services.worker.engines.native.runtime.measurements import (
     Measurements,
     Meter,
     Timing,

@@ -9,8 +9,8 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from cli.embedded.models import DEMO_MODEL, default_cache
-from services.worker.model.load import load
-from services.worker.model.source import resolve
+from services.worker.engines.native.model.load import load
+from services.worker.engines.native.model.source import resolve
 from tests.services.worker.engines.native.harness import Harness, Subject
 
 pytestmark = pytest.mark.timeout(900)

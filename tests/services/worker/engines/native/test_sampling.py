@@ -11,9 +11,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from services.worker.runtime.errors import NotFiniteError, RuntimeRefusalError
-from services.worker.runtime.philox import uniform
-from services.worker.runtime.sampling import SamplerState, Sampling, draw, token_logprobs
+from services.worker.engines.native.runtime.errors import NotFiniteError, RuntimeRefusalError
+from services.worker.engines.native.runtime.philox import uniform
+from services.worker.engines.native.runtime.sampling import SamplerState, Sampling, draw, token_logprobs
 from tests.services.worker.engines.native.harness import Harness, Subject
 
 Row = npt.NDArray[np.float64]

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from services.worker.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
-from services.worker.runtime.job import Failed, Finished, Prefilled, Quiesced, Started, Token
-from services.worker.runtime.sampling import Sampling
-from services.worker.runtime.serial import SerialLoop
+from services.worker.engines.native.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
+from services.worker.engines.native.runtime.job import Failed, Finished, Prefilled, Quiesced, Started, Token
+from services.worker.engines.native.runtime.sampling import Sampling
+from services.worker.engines.native.runtime.serial import SerialLoop
 from tests.services.worker.engines.native.harness import Harness, Subject
 
 SAMPLINGS = (
@@ -24,7 +24,13 @@ SAMPLINGS = (
 def serialized(subject: Subject, max_jobs: int = 64) -> Harness:
     harness = Harness(subject)
     harness.loop = SerialLoop(  # type: ignore[assignment]
-        subject.model, harness.kv, harness.sink, step_tokens=64, max_context=4_096, threads=1, max_jobs=max_jobs
+        subject.model,
+        harness.kv,
+        harness.sink,
+        max_num_batched_tokens=64,
+        max_context=4_096,
+        threads=1,
+        max_jobs=max_jobs,
     )
     return harness
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libs.continuation.layout import LayerSpec, Layout
-from services.worker.runtime.step import GroupStep, PageTables, Span, build_step, first_page
+from services.worker.engines.native.runtime.step import GroupStep, PageTables, Span, build_step, first_page
 
 PAGE = 4
 WINDOW = 10

@@ -1,0 +1,178 @@
+"""Download a model from the Hugging Face Hub.
+
+Files go to the hub client's own cache, which other programs share, and the client's environment variables apply
+(HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is published as the symbolic link
+`cache_dir/OWNER--NAME`. The link gives the ingress a path that is known in advance, and it pins the revision: later
+starts make no network request, and an upstream commit cannot invalidate the stored KV cache.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx2
+from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
+from huggingface_hub.errors import (
+    GatedRepoError,
+    HfHubHTTPError,
+    HFValidationError,
+    LocalEntryNotFoundError,
+    OfflineModeIsEnabled,
+)
+from tqdm import tqdm
+
+from services.worker.engines.native.model.descriptor import require_family
+from services.worker.engines.native.model.errors import HubUnreachableError, ModelFilesError, ModelMissingError
+from services.worker.engines.native.model.gguf_convert import Progress
+
+_WEIGHTS = "model.safetensors"
+_WEIGHTS_INDEX = "model.safetensors.index.json"
+_REQUIRED = ("config.json", "tokenizer.json")
+_OPTIONAL = (
+    "generation_config.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    _WEIGHTS_INDEX,
+)
+_LOOKUP_TIMEOUT_S = 30.0
+
+
+def fetch(model: str, cache_dir: Path, progress: Progress) -> Path:
+    """Return the local folder of a hub model, downloading it unless it is cached.
+
+    Args:
+        model: Hub id, `owner/name`.
+        cache_dir: Folder that holds the link to the downloaded files.
+        progress: Called with the fraction of the weights downloaded so far.
+
+    Raises:
+        ModelMissingError: If the model does not exist, or is private or gated.
+        HubUnreachableError: If the model is not cached and the hub cannot be reached.
+        ModelFilesError: If the repository lacks a needed file, or a file cannot be stored.
+        UnsupportedArchitectureError: Before any weights are downloaded.
+    """
+    link = cache_dir / model.replace("/", "--")
+    with _explained_errors(model):
+        if not _is_complete(link):
+            snapshot = _cached_snapshot(model) or _download(model, progress)
+            cache_dir.mkdir(parents=True, exist_ok=True)
+            # Workers that start together all publish the link, so it is replaced atomically.
+            staged = cache_dir / f".{uuid.uuid4().hex}"
+            staged.symlink_to(snapshot.absolute())
+            staged.replace(link)
+    return link
+
+
+def _weight_files(folder: Path) -> list[str]:
+    index = folder / _WEIGHTS_INDEX
+    if not index.is_file():
+        return [_WEIGHTS]
+    return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+
+
+def _is_complete(folder: Path) -> bool:
+    # Weights are downloaded last, so the optional files need no check.
+    return all((folder / name).is_file() for name in (*_REQUIRED, *_weight_files(folder)))
+
+
+def _cached_snapshot(model: str) -> Path | None:
+    """Find a complete copy that another program, such as `hf download`, left in the hub cache."""
+    config = try_to_load_from_cache(model, "config.json")
+    if isinstance(config, str) and _is_complete(Path(config).parent):
+        return Path(config).parent
+    return None
+
+
+def _download(model: str, progress: Progress) -> Path:
+    progress(f"looking up {model} on the Hugging Face Hub", 0.0)
+    info = HfApi().model_info(model, timeout=_LOOKUP_TIMEOUT_S)
+    available = {file.rfilename for file in info.siblings or ()}
+    needed = (*_REQUIRED, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS)
+    if missing := [name for name in needed if name not in available]:
+        raise ModelFilesError(
+            f"model {model!r} has no {', '.join(missing)}",
+            "Choose a transformers model with safetensors weights, or download a .gguf file and pass its path",
+        )
+
+    def get(name: str, bar: type[_HiddenBar] = _HiddenBar) -> Path:
+        return Path(hf_hub_download(model, name, revision=info.sha, tqdm_class=bar))
+
+    config = get("config.json")
+    require_family(str(json.loads(config.read_bytes()).get("model_type")))
+    for name in sorted(available & {*_REQUIRED, *_OPTIONAL}):
+        get(name)
+    label = f"downloading {model}"
+    progress(label, 0.0)
+    shards = _weight_files(config.parent)
+    for index, name in enumerate(shards):
+        get(name, _reporting_bar(progress, label, index, len(shards)))
+    progress(label, 1.0)
+    return config.parent
+
+
+class _HiddenBar(tqdm):  # type: ignore[misc]
+    """A progress bar that counts but draws nothing."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options | {"file": io.StringIO(), "disable": False})
+
+    def display(self, *_args: object, **_options: object) -> None:
+        pass
+
+
+def _reporting_bar(progress: Progress, label: str, shard: int, shards: int) -> type[_HiddenBar]:
+    """Adapt `progress` to a tqdm class, the hub client's only progress hook. Shards count as equal in size."""
+    reported = 0.0
+
+    class Bar(_HiddenBar):
+        def update(self, n: float | None = 1) -> None:
+            nonlocal reported
+            self.n += n or 0
+            # Xet downloads drive two bars and a retry rewinds one, so only a new maximum is reported.
+            if self.total and (done := round(min(self.n / self.total, 1.0), 2)) > reported:
+                reported = done
+                progress(label, (shard + done) / shards)
+
+    return Bar
+
+
+@contextmanager
+def _explained_errors(model: str) -> Iterator[None]:
+    """Turn the hub client's multi-line errors into one line with a remedy."""
+    try:
+        yield
+    # Xet transfers fail with a bare RuntimeError.
+    except (httpx2.HTTPError, OSError, RuntimeError, HFValidationError) as error:
+        cause = (error.__cause__ or error) if isinstance(error, LocalEntryNotFoundError) else error
+        status = cause.response.status_code if isinstance(cause, HfHubHTTPError) else None
+        detail = f"HTTP {status}" if status else str(cause).strip().partition("\n")[0] or type(cause).__name__
+        if isinstance(cause, GatedRepoError):
+            raise ModelMissingError(
+                f"model {model!r} is gated",
+                f"Request access at https://huggingface.co/{model}, then set HF_TOKEN or run `hf auth login`",
+            ) from error
+        if status in (401, 403, 404) or isinstance(cause, HFValidationError):
+            raise ModelMissingError(
+                f"model {model!r} was not found on the Hugging Face Hub, or access was denied ({detail})",
+                "Check the spelling; for a private model, set a valid HF_TOKEN",
+            ) from error
+        if isinstance(cause, OfflineModeIsEnabled):
+            raise HubUnreachableError(
+                f"model {model!r} is not cached and HF_HUB_OFFLINE is set", "Unset it, or pass a local model folder"
+            ) from error
+        if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ConnectionError | TimeoutError):
+            raise ModelFilesError(
+                f"model {model!r} cannot be stored ({detail})",
+                f"Check free space and permissions; downloads go to {constants.HF_HUB_CACHE}, which HF_HOME changes",
+            ) from error
+        raise HubUnreachableError(
+            f"model {model!r} cannot be downloaded from {constants.ENDPOINT} ({detail})",
+            "Check the connection (HTTPS_PROXY and SSL_CERT_FILE apply), or pass a local model folder",
+        ) from error
