@@ -4,8 +4,8 @@ Exponential Backoff And Jitter, 2015), so that a hundred routers that lost one w
 
 from __future__ import annotations
 
-from .knobs import PoolPolicy
 from .model import Chance
+from .policy import PoolPolicy
 
 
 def pause_s(policy: PoolPolicy, failures: int, outage: bool, chance: Chance) -> float:

@@ -12,9 +12,9 @@ from .effects import CloseWriter, Outbox
 from .floor import Floors, FloorTarget
 from .generation import Generations
 from .inventory import Inventory, WriterRecord
-from .knobs import PoolPolicy
 from .model import Cell, Chance, EndpointKey, PoolBugError
 from .picker import Picker
+from .policy import PoolPolicy
 from .probes import Probes
 from .readiness import Gate
 from .refill import Attempt, Refill

@@ -45,8 +45,8 @@ from .events import (
 )
 from .generation import Trigger
 from .inventory import WriterRecord
-from .knobs import PoolPolicy
 from .model import Chance, Target, WorkerTarget, WriterId
+from .policy import PoolPolicy
 from .readiness import Admission, Readiness, without_writer
 from .replacement import Reservation
 from .selection import Work

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 
-from .knobs import PoolPolicy
 from .model import Endpoint, EndpointKey
+from .policy import PoolPolicy
 
 
 @dataclass(frozen=True)

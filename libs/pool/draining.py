@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from .contours import Contour, Move
 from .coverage import Cover
 from .inventory import WriterRecord
-from .knobs import PoolPolicy
 from .model import Cell, EndpointKey, Group
+from .policy import PoolPolicy
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import Enum
 
 from .generation import GenerationKey
-from .knobs import PoolPolicy
 from .model import Endpoint, EndpointKey, Target, WriterId
+from .policy import PoolPolicy
 
 
 class End(Enum):

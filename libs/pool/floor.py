@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from .knobs import FloorMode, PoolPolicy
 from .model import Cell, Endpoint, EndpointKey
+from .policy import FloorMode, PoolPolicy
 
 
 class Reason(StrEnum):

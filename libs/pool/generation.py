@@ -22,8 +22,8 @@ from enum import StrEnum
 from .coverage import Cover, cover, groups_of
 from .desired import DesiredMap
 from .inventory import WriterRecord
-from .knobs import PoolPolicy, StaleMode
 from .model import Endpoint, EndpointKey, Group, PoolBugError
+from .policy import PoolPolicy, StaleMode
 
 
 class Trigger(StrEnum):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from .inventory import Inventory, WriterRecord
-from .knobs import PoolPolicy
 from .model import Chance, Target, WorkerTarget, WriterId
+from .policy import PoolPolicy
 from .selection import Work, order, tiers
 
 _REMEMBERED = 4096

@@ -38,6 +38,7 @@ from .dialling import Dialler
 from .effects import Dial as DialEffect
 from .effects import Ready
 from .errors import GoDirectError, NoCoverageError, PoolClosingError
+from .errors import PoolError as PoolError
 from .events import (
     BeginShutdown,
     Bound,
@@ -59,8 +60,8 @@ from .events import (
 from .generation import GenerationKey
 from .guard import PublicationGuard
 from .hooks import Dial, Hooks, Loss, Writer
-from .knobs import PoolPolicy
 from .model import Endpoint, Target, WriterId
+from .policy import PoolPolicy
 from .readiness import Direct, Hold, Readiness, Refusal, Refuse
 from .replacement import Reservation
 from .telemetry import PoolSnapshot
@@ -185,7 +186,7 @@ class TunnelPool:
                 case Hold(longest_s):
                     await self._hold(target, min(longest_s, wait_s - waited))
 
-    def takes(self, target: Target) -> bool:
+    def can_bind(self, target: Target) -> bool:
         """Whether a bind to this target would find a tunnel now."""
         return bool(self._core.candidates(target, self._work))
 
@@ -283,7 +284,7 @@ class TunnelPool:
 
     def connect_s(self) -> float:
         """See PoolPolicy."""
-        return self._core.policy.connect_s
+        return self._core.policy.connect_timeout_s
 
     def publish(self, dial: DialEffect, tunnel: Tunnel) -> bool:
         """Under the guard: in one step with what it replaces. Nothing here may await."""

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .knobs import PoolPolicy
 from .model import EndpointKey
+from .policy import PoolPolicy
 
 
 class Probes:

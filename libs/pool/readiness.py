@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from .coverage import Cover
-from .knobs import NoCoverage, PoolPolicy
 from .model import Cell
+from .policy import NoCoverage, PoolPolicy
 
 
-class State(StrEnum):
+class ReadinessState(StrEnum):
     """Of the pool as a whole."""
 
     NO_MAP = "no-map"  # none was read yet
@@ -32,13 +32,13 @@ class State(StrEnum):
 class Readiness:
     """``missing``: required cells below their minimum."""
 
-    state: State
+    state: ReadinessState
     missing: tuple[Cell, ...] = ()
 
     @property
     def ready(self) -> bool:
         """Whether traffic should come."""
-        return self.state in (State.READY, State.DEGRADED)
+        return self.state in (ReadinessState.READY, ReadinessState.DEGRADED)
 
     def __str__(self) -> str:
         return f"{self.state.value} (without a tunnel: {', '.join(self.missing)})" if self.missing else self.state.value
@@ -50,7 +50,7 @@ class Gate:
     def __init__(self) -> None:
         self.ever_ready = False
         self.map_since: float | None = None
-        self.now: Readiness = Readiness(State.NO_MAP)
+        self.now: Readiness = Readiness(ReadinessState.NO_MAP)
 
     def update(self, policy: PoolPolicy, cells: Collection[Cell], found: Cover, mapped: bool, now: float) -> bool:
         """Judge anew; whether readiness changed. ``cells``: of the map; ``mapped``: whether one was taken."""
@@ -61,26 +61,26 @@ class Gate:
 
     def close(self) -> None:
         """No more admission."""
-        self.now = Readiness(State.CLOSING)
+        self.now = Readiness(ReadinessState.CLOSING)
 
     def _judge(self, policy: PoolPolicy, cells: Collection[Cell], found: Cover, mapped: bool, now: float) -> Readiness:
-        if self.now.state is State.CLOSING:
+        if self.now.state is ReadinessState.CLOSING:
             return self.now
         required = sorted(policy.required_cells or cells)
         missing = tuple(cell for cell in required if found.cells[cell] < policy.survivability_min)
         if not mapped:
-            return Readiness(State.NO_MAP, missing)
+            return Readiness(ReadinessState.NO_MAP, missing)
         if not cells and not sum(found.endpoints.values()):
-            return Readiness(State.LOST if self.ever_ready else State.EMPTY_MAP, missing)
+            return Readiness(ReadinessState.LOST if self.ever_ready else ReadinessState.EMPTY_MAP, missing)
         if self.map_since is None:
             self.map_since = now
         if not missing:
-            return Readiness(State.READY)
+            return Readiness(ReadinessState.READY)
         served = any(found.cells.values())
         patient = not self.ever_ready and now - self.map_since < policy.partial_after_s
         if policy.serve_partial and served and not patient:
-            return Readiness(State.DEGRADED, missing)
-        return Readiness(State.LOST if self.ever_ready else State.STARTING, missing)
+            return Readiness(ReadinessState.DEGRADED, missing)
+        return Readiness(ReadinessState.LOST if self.ever_ready else ReadinessState.STARTING, missing)
 
 
 class Refusal(StrEnum):
@@ -115,7 +115,7 @@ Admission = Hold | Direct | Refuse
 
 def without_writer(policy: PoolPolicy, readiness: Readiness, held: int, waited_s: float) -> Admission:
     """What becomes of a bind that no writer can take. ``held``: others that wait; ``waited_s``: by this one so far."""
-    if readiness.state is State.CLOSING:
+    if readiness.state is ReadinessState.CLOSING:
         return Refuse(Refusal.CLOSING)
     if policy.no_coverage is NoCoverage.DIRECT:
         return Direct()

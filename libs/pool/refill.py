@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from .backoff import pause_s
-from .knobs import PoolPolicy
 from .model import Cell, Chance, Endpoint, EndpointKey, PoolBugError, WriterId
+from .policy import PoolPolicy
 
 
 @dataclass(frozen=True, slots=True)

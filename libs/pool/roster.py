@@ -1,6 +1,6 @@
 """The endpoints in effect: those of the taken map, and those that left it without a drain and still have their grace.
 
-An endpoint that vanished keeps its writers, and is redialled, for ``vanish_grace_s``: an outage of the source and its
+An endpoint that vanished keeps its writers, and is redialled, for ``endpoint_grace_s``: an outage of the source and its
 recovery close nothing. One that was drained (by an operator, or by its worker's orderly goodbye) goes at once, and a
 drained one that is still listed is not dialled until its worker comes back as a new process.
 """
@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from .desired import DesiredMap
-from .knobs import PoolPolicy
 from .model import Endpoint, EndpointKey, PoolBugError
+from .policy import PoolPolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class Roster:
         over = [
             (entry.vanished_at, entry.endpoint.key)
             for entry in self
-            if entry.vanished_at is not None and now - entry.vanished_at >= policy.vanish_grace_s
+            if entry.vanished_at is not None and now - entry.vanished_at >= policy.endpoint_grace_s
         ]
         return [key for _, key in sorted(over)]
 

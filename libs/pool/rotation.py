@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from .inventory import WriterRecord
-from .knobs import PoolPolicy
 from .model import EndpointKey
+from .policy import PoolPolicy
 
 
 class Rotation:

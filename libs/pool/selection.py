@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from .inventory import WriterRecord
-from .knobs import PickMode, PoolPolicy
 from .model import Chance, WriterId
+from .policy import PickMode, PoolPolicy
 
 Work = Callable[[WriterId], int]
 """Outstanding work of a writer: payloads in its command channel and routes, as the user weighs them."""

@@ -16,8 +16,8 @@ from .generation import (
     is_fresh,
 )
 from .inventory import WriterRecord
-from .knobs import StaleMode
 from .model import EndpointKey
+from .policy import StaleMode
 
 
 def want(books: Books, trigger: Trigger) -> None:

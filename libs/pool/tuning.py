@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from libs.tunnel import ChannelLimits, TunnelConfig
 
-from .knobs import PoolPolicy
+from .policy import PoolPolicy
 
 
 def tunnel_config(policy: PoolPolicy, base: TunnelConfig) -> TunnelConfig:

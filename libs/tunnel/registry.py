@@ -106,7 +106,7 @@ class Registry:
         """What is held now."""
         return Snapshot(len(self.tunnels), self._routes, len(self.bindings), self._permits, len(self._cleanups))
 
-    async def wait_rest(self, timeout_s: float) -> None:
+    async def wait_idle(self, timeout_s: float) -> None:
         """Wait until no route, binding or permit is held. Raises TimeoutError."""
         async with asyncio.timeout(timeout_s):
             await self._rest.wait()

@@ -146,7 +146,7 @@ class Route:
         """Call ``listener`` with all that has come, in the turn after it came, instead of waking a task.
 
         It is the same turn for all routes of the tunnel, so that the lanes of a frame cost one wake-up. The listener
-        must return at once; one that raises ends the route with CANCELLED. It is called no more after ``hush``, or once
+        must return at once; one that raises ends the route with CANCELLED. It is called no more after ``stop_listening``, or once
         it was given nothing, for then the route has ended.
         """
         if self._listener is not None or (self._waiter is not None and not self._waiter.done()):
@@ -155,7 +155,7 @@ class Route:
         if len(self.inbound) or self.closed is not None:
             self._wake()
 
-    def hush(self) -> None:
+    def stop_listening(self) -> None:
         """Call the listener no more; what waits and what comes is for ``receive`` again. Idempotent."""
         self._listener = None
 

@@ -262,7 +262,7 @@ class Tunnel:
         rung.reverse()
         while not call_user(self._counters, _hear_all, rung):
             failed = rung.pop()
-            failed.hush()
+            failed.stop_listening()
             self.end_route(failed, Closed(CloseReason.CANCELLED, "the listener failed"))
 
     def _ack_late(self) -> None:

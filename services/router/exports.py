@@ -9,7 +9,7 @@ from libs.service.metrics import Metrics
 from libs.tunnel import Registry
 from services.router.catalog.model_resolver import ModelResolver
 from services.router.metrics import RouterMetrics, by_name
-from services.router.pool_metrics import PoolCollector
+from services.router.pool.metrics import PoolCollector
 
 if TYPE_CHECKING:
     from services.router.server import Router

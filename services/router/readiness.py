@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 
 from libs.pool.readiness import Readiness as PoolReadiness
-from libs.pool.readiness import State
+from libs.pool.readiness import ReadinessState
 from libs.service.lifecycle import Service
 
 _WHY = {
-    State.NO_MAP: "no endpoint map was received",
-    State.EMPTY_MAP: "no worker is in the endpoint map",
-    State.STARTING: "no tunnel to the workers of every cell yet",
-    State.LOST: "the tunnels to the workers are lost",
-    State.CLOSING: "stopping",
+    ReadinessState.NO_MAP: "no endpoint map was received",
+    ReadinessState.EMPTY_MAP: "no worker is in the endpoint map",
+    ReadinessState.STARTING: "no tunnel to the workers of every cell yet",
+    ReadinessState.LOST: "the tunnels to the workers are lost",
+    ReadinessState.CLOSING: "stopping",
 }
 
 
@@ -22,7 +22,7 @@ class Readiness:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._now = PoolReadiness(State.NO_MAP)
+        self._now = PoolReadiness(ReadinessState.NO_MAP)
         self._changed = asyncio.Event()
         self._told = asyncio.Event()
 

@@ -41,12 +41,12 @@ from services.router.decisions import Decisions
 from services.router.interpreter import Interpreter, Ports
 from services.router.metrics import RouterMetrics
 from services.router.planner import Planner
-from services.router.pool_calls import PoolCalls
+from services.router.pool.admin import PoolAdmin
+from services.router.pool.worker_pool import WorkerPool
 from services.router.readiness import Readiness
 from services.router.settings import RouterSettings
 from services.router.tracing import RequestSpans
 from services.router.uncovered import Uncovered
-from services.router.worker_pool import WorkerPool
 from services.router.workers.assignments import Assignments
 from services.router.workers.direct_calls import DirectCalls
 from services.router.workers.monitor import WorkerMonitor
@@ -132,7 +132,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
         waiting=lambda: machine.waiting,
         awaited=lambda: machine.awaited_prefixes,
         identify=lambda tunnel, epoch: workers.pool.identify(tunnel, epoch),
-        takes=lambda worker: workers.takes(worker),
+        takes=lambda worker: workers.can_bind(worker),
     )
     router_id = secrets.token_hex(8)
     readiness = Readiness(service)
@@ -140,7 +140,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
         service.transport,
         downstream,
         monitor,
-        settings.pool_policy(),
+        settings.pool,
         router_id=router_id,
         crashed=lambda error: service.stop("the tunnel pool's contract is broken", error),
         readiness=readiness.changed,
@@ -212,7 +212,7 @@ async def assemble(settings: RouterSettings, service: Service, tunnel_config: Tu
         requests,
         planner,
         lambda: views.workers(monitor.registry, fleet, endpoints.endpoints, endpoints.revision),
-        PoolCalls(workers, monitor, uncovered),
+        PoolAdmin(workers, monitor, uncovered),
     )
     router = Router(
         interpreter, requests, assignments, monitor, workers, attach, endpoints, lookups, uncovered, direct, decisions,

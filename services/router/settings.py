@@ -8,8 +8,8 @@ from typing import ClassVar
 from pydantic import Field, field_validator
 
 from libs.controller.knobs import POLICY_KNOBS, DiscoveryKnobs, FactKnobs, PolicyKnobs, RouterKnobs
-from libs.service.settings import Address
-from services.router.pool_settings import PoolSettings
+from libs.pool.policy import PoolPolicy
+from libs.service.settings import Address, ServiceSettings
 
 
 def _weights(pairs: tuple[str, ...]) -> dict[str, float]:
@@ -26,7 +26,7 @@ def _weights(pairs: tuple[str, ...]) -> dict[str, float]:
     return found
 
 
-class RouterSettings(PoolSettings):
+class RouterSettings(ServiceSettings):
     """The router: assigns each request to one worker at a time."""
 
     service: ClassVar[str] = "router"
@@ -35,13 +35,6 @@ class RouterSettings(PoolSettings):
     catalog: Address = Field(description="Catalog as HOST:PORT")
     catalog_wait_s: float = Field(
         30.0, gt=0, le=3_600, description="Seconds the catalog may stay away at the start before that is an error"
-    )
-    endpoint_grace_s: float = Field(
-        30.0,
-        ge=0,
-        le=3_600,
-        description="Seconds a worker that vanished from the endpoint map keeps its healthy tunnels: twice the "
-        "catalog's lease_ttl_s",
     )
     heartbeat_expiry_s: float = Field(
         5.0, ge=0.1, le=600, description="Seconds without a heartbeat after which a worker counts as lost"
@@ -93,17 +86,13 @@ class RouterSettings(PoolSettings):
         5.0, ge=0, le=3_600, description="Longest wait, in seconds, of a decision before its batch is appended"
     )
     decisions_kept: int = Field(4_096, ge=0, description="Decisions kept in memory; the oldest goes first")
+    pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
 
     @field_validator("tenant_weights")
     @classmethod
     def _check_weights(cls, pairs: tuple[str, ...]) -> tuple[str, ...]:
         _weights(pairs)
         return pairs
-
-    @property
-    def pool_grace_s(self) -> float:
-        """See PoolSettings."""
-        return self.endpoint_grace_s
 
     def router_knobs(self) -> RouterKnobs:
         """The machine's numbers."""

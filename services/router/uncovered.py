@@ -16,7 +16,7 @@ from libs.controller.catalog_facts import Endpoint
 from libs.controller.protocol import Candidate, GenerationRequest, RankedCandidate, Tier
 from libs.controller.router.effects import PlanRequested
 from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from libs.pool.knobs import NoCoverage, PoolPolicy
+from libs.pool.policy import NoCoverage, PoolPolicy
 
 
 class Uncovered:

@@ -41,7 +41,7 @@ class Listener:
 async def test_heartbeats_come_once_through_the_loss_of_each_elected_tunnel() -> None:
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
-        async with FaultProxy(host, int(port)) as proxy, router_running(pool_flap_s=0) as harness:
+        async with FaultProxy(host, int(port)) as proxy, router_running(pool={"flap_s": 0}) as harness:
             listener = Listener(harness.router.monitor.registry)
             model = to_proto(worker.model)
             assert isinstance(model, catalog_pb2.Model)

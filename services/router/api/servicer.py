@@ -33,7 +33,7 @@ from services.router.api.direct import DirectSink
 from services.router.api.requests import NO_TENANT, Requests
 from services.router.catalog.model_resolver import ModelUnresolvedError
 from services.router.planner import Planner
-from services.router.pool_calls import PoolCalls
+from services.router.pool.admin import PoolAdmin
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -78,7 +78,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         requests: Requests,
         planner: Planner,
         list_workers: Callable[[], router_pb2.ListWorkersResponse],
-        pool: PoolCalls,
+        pool: PoolAdmin,
     ) -> None:
         self._machine = machine
         self._feed = feed

@@ -41,7 +41,7 @@ from libs.controller.protocol import (
 from libs.controller.router.effects import CloseRoute, SendCancel, SendOffer
 from libs.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
 from libs.controller.wire.codec import TunnelCodec
-from libs.pool.errors import GoDirectError, PoolError
+from libs.pool.pool import GoDirectError, PoolError
 from libs.service.logs import get_logger
 from libs.tunnel import (
     ChannelFullError,
@@ -240,7 +240,7 @@ class Assignments:
                     found.set_result(None)  # the route has ended
             except Exception as error:
                 found.set_exception(error)  # for the task, whose owner must hear of it
-            route.hush()
+            route.stop_listening()
 
         if behind:
             heard(behind.copy())
@@ -249,7 +249,7 @@ class Assignments:
         try:
             return await found
         finally:
-            route.hush()
+            route.stop_listening()
 
     def _decoded(self, carried: _Carried, payload: bytes) -> TunnelValue | None:
         """None: it was refused, and the assignment dropped."""

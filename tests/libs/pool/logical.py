@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from libs.pool.hooks import Hooks
-from libs.pool.knobs import PoolPolicy
 from libs.pool.model import Endpoint
+from libs.pool.policy import PoolPolicy
 from libs.pool.pool import TunnelPool
 from libs.tunnel import Carrier, Handlers, Registry, Route, Side, Tunnel
 from tests.libs.pool.rig import joined

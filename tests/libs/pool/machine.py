@@ -17,8 +17,8 @@ from libs.pool.events import (
     Tick,
 )
 from libs.pool.generation import GenerationKey
-from libs.pool.knobs import FloorMode, NoCoverage, PickMode, PoolPolicy, StaleMode
 from libs.pool.model import CellTarget, Endpoint, WorkerTarget
+from libs.pool.policy import FloorMode, NoCoverage, PickMode, PoolPolicy, StaleMode
 from tests.libs.pool.invariants import Watch
 from tests.libs.pool.world import Session, World, endpoint
 
@@ -43,7 +43,7 @@ BUSY = PoolPolicy(
     stale_ttl_s=5,
     pending_ttl_s=30,
     reinit_interval_s=40,
-    vanish_grace_s=10,
+    endpoint_grace_s=10,
     map_unsettled_s=2,
     reconnect_max_s=2,
 )

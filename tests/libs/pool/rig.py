@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import grpc.aio
 
 from libs.pool.hooks import Hooks, Loss, Writer
-from libs.pool.knobs import FloorMode, PoolPolicy
 from libs.pool.model import Endpoint
+from libs.pool.policy import FloorMode, PoolPolicy
 from libs.pool.pool import TunnelPool
 from libs.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from libs.tunnel.grpc_carrier import Context, dial, serve_tunnel
@@ -32,7 +32,7 @@ CALM = PoolPolicy(
     reconnect_max_s=0.1,
     flap_s=0,
     map_coalesce_s=0.02,
-    vanish_grace_s=0.3,
+    endpoint_grace_s=0.3,
     no_coverage_wait_s=5.0,
     connect_s=5.0,
     partial_after_s=0.2,
@@ -187,7 +187,7 @@ class Rig:
         return sum(view.active for view in self.pool.status().pool.endpoints if view.key.worker == worker.name)
 
     async def assert_rest(self) -> None:
-        await self.registry.wait_rest(LIMIT_S)
+        await self.registry.wait_idle(LIMIT_S)
         status = self.pool.status()
         assert (status.routes, status.bindings, status.permits, status.pool.bound) == (0, 0, 0, 0)
         assert not self.seen.crashes

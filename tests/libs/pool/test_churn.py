@@ -5,8 +5,8 @@ import random
 from collections import Counter
 from dataclasses import replace
 
-from libs.pool.errors import NoCoverageError
 from libs.pool.model import CellTarget
+from libs.pool.pool import NoCoverageError
 from libs.tunnel import CloseReason, RouteClosedError
 from tests.libs.pool.rig import CALM, Rig, rig
 

@@ -7,8 +7,8 @@ import pytest
 from libs.pool.contours import Contour, Move
 from libs.pool.desired import DesiredMap
 from libs.pool.generation import GenerationKey, Obstacle, Pending, Trigger, assess, covers, is_fresh
-from libs.pool.knobs import PoolPolicy, StaleMode
 from libs.pool.model import Group
+from libs.pool.policy import PoolPolicy, StaleMode
 from tests.libs.pool.world import endpoint, record
 
 POLICY = PoolPolicy()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from libs.pool.knobs import PoolPolicy
 from libs.pool.model import WorkerTarget
+from libs.pool.policy import PoolPolicy
 from libs.tunnel import CloseReason, Route, RouteClosedError
 from tests.libs.pool.logical import Both, in_memory, logically
 
@@ -42,7 +42,7 @@ async def accepted(both: Both) -> Route:
 async def at_rest(both: Both) -> None:
     """Nothing is held at either end."""
     for registry in (both.registry, both.far):
-        await registry.wait_rest(5)
+        await registry.wait_idle(5)
         held = registry.snapshot()
         assert (held.routes, held.bindings, held.permits) == (0, 0, 0)
 

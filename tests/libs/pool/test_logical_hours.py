@@ -10,9 +10,9 @@ from libs.pool.contours import Contour
 from libs.pool.effects import Notice
 from libs.pool.events import CommitGeneration, End, SetPolicy, SwapGeneration
 from libs.pool.generation import Obstacle, Trigger
-from libs.pool.knobs import FloorMode, PoolPolicy, StaleMode
 from libs.pool.model import CellTarget, WorkerTarget
-from libs.pool.readiness import State
+from libs.pool.policy import FloorMode, PoolPolicy, StaleMode
+from libs.pool.readiness import ReadinessState
 from libs.tunnel import CloseReason
 from tests.libs.pool.world import World, endpoint
 
@@ -44,7 +44,7 @@ def started(world: World, count: int = 3, *cells: str) -> list:  # type: ignore[
 
 def test_comes_up_ready_before_it_is_saturated(world: World) -> None:
     world.read(endpoint(0), endpoint(1))
-    assert world.core.readiness.state is State.STARTING
+    assert world.core.readiness.state is ReadinessState.STARTING
     world.finish_dial(min(world.dials))
     assert len(world.active()) == 1
     assert world.core.readiness.ready

@@ -15,10 +15,10 @@ from libs.pool.desired import Desired, DesiredMap
 from libs.pool.draining import demotable, sweep
 from libs.pool.floor import Floors, FloorTarget, Reason, stand_in
 from libs.pool.inventory import Inventory
-from libs.pool.knobs import _LEAST, FloorMode, NoCoverage, PickMode, PolicyError, PoolPolicy
 from libs.pool.model import Endpoint, EndpointKey, Group, PoolBugError
+from libs.pool.policy import _LEAST, FloorMode, NoCoverage, PickMode, PolicyError, PoolPolicy
 from libs.pool.probes import Probes
-from libs.pool.readiness import Direct, Gate, Hold, Readiness, Refusal, Refuse, State, without_writer
+from libs.pool.readiness import Direct, Gate, Hold, Readiness, ReadinessState, Refusal, Refuse, without_writer
 from libs.pool.refill import Need, Refill
 from libs.pool.replacement import Phase, Replacements, Reservation
 from libs.pool.rotation import Rotation
@@ -418,31 +418,31 @@ def test_two_choices_never_take_the_busiest_of_many() -> None:
 def test_the_gate() -> None:
     gate = Gate()
     a, b = endpoint(0, "A"), endpoint(1, "B")
-    assert gate.now.state is State.NO_MAP
+    assert gate.now.state is ReadinessState.NO_MAP
     gate.update(POLICY, (), cover([]), True, 0.0)
-    assert gate.now.state is State.EMPTY_MAP
+    assert gate.now.state is ReadinessState.EMPTY_MAP
     gate.update(POLICY, {"A", "B"}, cover([record(1, a)]), True, 1.0)
-    assert gate.now == Readiness(State.STARTING, ("B",))
+    assert gate.now == Readiness(ReadinessState.STARTING, ("B",))
     gate.update(POLICY, {"A", "B"}, cover([record(1, a)]), True, 11.0)
-    assert gate.now.state is State.DEGRADED  # a cell that never comes up does not keep the others out for ever
+    assert gate.now.state is ReadinessState.DEGRADED  # a cell that never comes up does not keep the others out for ever
     gate.update(POLICY, {"A", "B"}, cover([record(1, a), record(2, b)]), True, 12.0)
-    assert gate.now.state is State.READY
+    assert gate.now.state is ReadinessState.READY
     gate.update(replace(POLICY, serve_partial=False), {"A", "B"}, cover([record(1, a)]), True, 13.0)
-    assert gate.now.state is State.LOST
+    assert gate.now.state is ReadinessState.LOST
     gate.update(replace(POLICY, required_cells=("A",)), {"A", "B"}, cover([record(1, a)]), True, 14.0)
-    assert gate.now.state is State.READY
+    assert gate.now.state is ReadinessState.READY
     gate.update(POLICY, {"A", "B"}, cover([]), True, 15.0)
-    assert gate.now.state is State.LOST
+    assert gate.now.state is ReadinessState.LOST
 
 
 def test_what_becomes_of_a_bind() -> None:
-    ready = Readiness(State.READY)
+    ready = Readiness(ReadinessState.READY)
     assert without_writer(POLICY, ready, 0, 1.0) == Hold(4.0)
     assert without_writer(POLICY, ready, 0, 5.0) == Refuse(Refusal.NO_COVERAGE)
     assert without_writer(POLICY, ready, 1024, 0.0) == Refuse(Refusal.TOO_MANY_HELD)
     assert without_writer(replace(POLICY, no_coverage=NoCoverage.DIRECT), ready, 0, 0.0) == Direct()
     assert without_writer(replace(POLICY, no_coverage=NoCoverage.FAIL), ready, 0, 0.0) == Refuse(Refusal.NO_COVERAGE)
-    assert without_writer(POLICY, Readiness(State.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
+    assert without_writer(POLICY, Readiness(ReadinessState.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
 
 
 def test_the_end_only_goes_forward() -> None:

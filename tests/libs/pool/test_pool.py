@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from libs.pool.contours import Contour
-from libs.pool.errors import GoDirectError, NoCoverageError, PoolClosingError
-from libs.pool.knobs import NoCoverage
 from libs.pool.model import CellTarget, Target, WorkerTarget
-from libs.pool.readiness import Refusal, State
+from libs.pool.policy import NoCoverage
+from libs.pool.pool import GoDirectError, NoCoverageError, PoolClosingError
+from libs.pool.readiness import ReadinessState, Refusal
 from libs.tunnel import CloseReason, Route, RouteClosedError, TooManyRoutesError
 from tests.libs.pool.rig import CALM, Rig, rig
 from tests.libs.tunnel.harness import LIMIT_S
@@ -61,7 +61,7 @@ async def test_a_killed_worker_is_told_once_replaced_and_redialled() -> None:
 
 
 async def test_a_worker_that_leaves_in_order_goes_with_the_map() -> None:
-    async with rig(2, vanish_grace_s=60) as made:
+    async with rig(2, endpoint_grace_s=60) as made:
         await made.full()
         await made.workers[0].leave()
         await made.until(lambda: len(made.seen.lost) >= 2)
@@ -72,7 +72,7 @@ async def test_a_worker_that_leaves_in_order_goes_with_the_map() -> None:
 
 async def test_hold_until_a_worker_comes() -> None:
     async with rig(1, observed=False) as made:
-        assert made.pool.readiness.state is State.NO_MAP
+        assert made.pool.readiness.state is ReadinessState.NO_MAP
         waiting = asyncio.create_task(echo(made, WorkerTarget("w0")))
         await made.until(lambda: made.pool.status().held == 1)
         made.observe_all()
@@ -123,7 +123,7 @@ async def test_nobody_hangs_without_a_tunnel(ever_up: bool) -> None:
         assert 0.2 <= caught.value.waited_s < LIMIT_S
         assert not made.pool.readiness.ready
         if not ever_up:
-            assert made.pool.readiness.state is State.STARTING
+            assert made.pool.readiness.state is ReadinessState.STARTING
         made.pool.set_policy(replace(CALM, no_coverage=NoCoverage.FAIL))
         with pytest.raises(NoCoverageError):
             await made.pool.bind(CellTarget("A"), b"x")
@@ -262,7 +262,7 @@ async def test_the_end_in_order() -> None:
         await made.full()
         route = await echo(made, WorkerTarget("w0"))
         ending = asyncio.create_task(made.pool.shutdown(LIMIT_S))
-        await made.until(lambda: made.pool.readiness.state is State.CLOSING)
+        await made.until(lambda: made.pool.readiness.state is ReadinessState.CLOSING)
         with pytest.raises(PoolClosingError):
             await made.pool.bind(WorkerTarget("w1"), b"x")
         route.try_send(b"what runs may finish")

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from libs.pool.hooks import Hooks
-from libs.pool.knobs import PickMode, PoolPolicy
 from libs.pool.model import Endpoint, WorkerTarget
+from libs.pool.policy import PickMode, PoolPolicy
 from libs.pool.pool import TunnelPool
-from libs.pool.readiness import Readiness, State
+from libs.pool.readiness import Readiness, ReadinessState
 from libs.tunnel import Carrier, ChannelFullError, Degraded, Handlers, Registry, Side, Tunnel, TunnelConfig
 from tests.libs.pool.rig import CALM
 from tests.libs.tunnel.carriers import MemoryCarrier, pair
@@ -67,10 +67,10 @@ async def memory(policy: PoolPolicy, config: TunnelConfig = FAST) -> AsyncIterat
 
 async def test_readiness_is_told() -> None:
     async with memory(QUIET) as made:
-        assert [readiness.state for readiness in made.told] == [State.STARTING, State.READY]
+        assert [readiness.state for readiness in made.told] == [ReadinessState.STARTING, ReadinessState.READY]
         assert await made.pool.wait_ready(LIMIT_S)
         await made.pool.shutdown(0.1)
-        assert made.told[-1].state is State.CLOSING
+        assert made.told[-1].state is ReadinessState.CLOSING
         assert not await made.pool.wait_ready(0.01)
 
 
@@ -90,7 +90,7 @@ async def test_a_full_writer_passes_the_bind_on() -> None:
         assert len({route.tunnel_id for route in routes}) == 2
         for route in routes:
             route.close()
-        await made.registry.wait_rest(LIMIT_S)
+        await made.registry.wait_idle(LIMIT_S)
         assert made.pool.status().pool.bound == 0
 
 
@@ -103,7 +103,7 @@ async def test_a_degraded_writer_is_seen_and_taken_last() -> None:
             route = await made.pool.bind(WorkerTarget("w0"), b"x")
             assert route.tunnel_id == well.tunnel.tunnel_id
             route.close()
-        await made.registry.wait_rest(LIMIT_S)
+        await made.registry.wait_idle(LIMIT_S)
 
 
 async def test_knobs_of_a_tunnel_reach_live_ones() -> None:

@@ -30,8 +30,8 @@ from libs.pool.events import (
     Unbound,
 )
 from libs.pool.inventory import WriterRecord
-from libs.pool.knobs import PoolPolicy
 from libs.pool.model import Endpoint, EndpointKey, Target, WriterId
+from libs.pool.policy import PoolPolicy
 from libs.tunnel import ChannelLimits, Closed, CloseReason, Registry, Route, TunnelEntry
 from libs.tunnel.channel import Put
 

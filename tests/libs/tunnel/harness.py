@@ -130,7 +130,7 @@ async def memory(
             ends[0].tunnel.close()
             for end in ends:
                 await asyncio.wait({end.run}, timeout=LIMIT_S)
-                await end.registry.wait_rest(LIMIT_S)
+                await end.registry.wait_idle(LIMIT_S)
                 end.assert_rest()
                 assert len(end.lost) == 1
         finally:

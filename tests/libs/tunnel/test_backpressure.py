@@ -59,7 +59,7 @@ async def test_a_stopped_consumer_is_dropped_alone_and_at_once_when_nothing_fits
         assert stopped_far.closed.reason is CloseReason.RESOURCE_EXHAUSTED and stopped_far.closed.by_peer
         assert pair.dialing.dropped == [(stopped.conn_id, CloseReason.RESOURCE_EXHAUSTED)]
         assert pair.accepting.dropped == []
-        await pair.dialing.registry.wait_rest(LIMIT_S)
+        await pair.dialing.registry.wait_idle(LIMIT_S)
         assert [len(ends) for ends in pair.dialing.closes.values()] == [1] * 21
         assert pair.dialing.registry.counters.routes_closed == {"resource_exhausted": 1, "done": 20}
 

@@ -46,7 +46,7 @@ async def test_everything_is_heard_once_and_then_the_end() -> None:
         for one in heard:
             assert one.whole == b"".join(b"%02d" % number for number in range(100))
             assert [bool(call) for call in one.calls].count(False) == 1
-        await pair.dialing.registry.wait_rest(LIMIT_S)
+        await pair.dialing.registry.wait_idle(LIMIT_S)
 
 
 async def test_who_listens_after_a_wait_that_was_over_hears_what_comes_first() -> None:
@@ -78,7 +78,7 @@ async def test_what_came_before_the_listener_is_heard_and_what_comes_after_it_wa
         near, far = await pair.open()
         far.post(b"early")
         await until(lambda: len(near.inbound))
-        first = Heard(near, lambda _payloads: near.hush())
+        first = Heard(near, lambda _payloads: near.stop_listening())
         await until(lambda: first.calls)
         far.post(b"late")
         assert await near.receive(LIMIT_S) == b"late"

@@ -54,7 +54,7 @@ async def test_one_active_route_per_conn_id() -> None:
         assert registry.snapshot().routes == 2
         registry.drop(one, route, DONE, False, 1.0)
         registry.drop(two, other, DONE, False, 1.0)
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
 
 
 async def test_conn_ids_and_tunnel_ids_are_never_reused() -> None:
@@ -77,7 +77,7 @@ async def test_drop_is_synchronous_and_idempotent_cleanup_follows() -> None:
         assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 1, 1, 1)
         assert entry.routes == {} and entry.idle_since == 1.0
         assert not registry.drop(entry, route, Closed(CloseReason.CANCELLED), False, 2.0)
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
         assert told == [DONE]
         held = registry.snapshot()
         assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 0, 0, 0)
@@ -97,7 +97,7 @@ async def test_a_held_binding_lock_delays_unbinding_and_binding_but_not_the_drop
             assert not opening.done()
         second = await opening
         second.close()
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
 
 
 async def test_cancelling_an_open_that_waits_for_the_lock_leaks_nothing() -> None:
@@ -149,7 +149,7 @@ async def test_an_owner_that_raises_costs_nobody_a_permit() -> None:
             route.on_closed = fail if index % 2 else (lambda route, _closed: told.append(route.conn_id))
             registry.bind(entry, route)
         registry.detach(entry, DONE, 0.0)
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
         assert len(told) == 5 and registry.counters.handler_errors == 5
 
 
@@ -159,7 +159,7 @@ async def test_no_ceiling_means_none() -> None:
         for _ in range(5000):
             registry.bind(entry, lease(registry, entry))
         registry.detach(entry, DONE, 0.0)
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
 
 
 async def test_a_ceiling_keeps_headroom_for_cleanup() -> None:
@@ -174,7 +174,7 @@ async def test_a_ceiling_keeps_headroom_for_cleanup() -> None:
             assert registry.snapshot().permits == 4
             with pytest.raises(TooManyRoutesError):
                 registry.lease()
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
         for _ in range(2):
             registry.bind(entry, lease(registry, entry))
         with pytest.raises(TooManyRoutesError):

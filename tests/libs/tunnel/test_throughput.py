@@ -89,7 +89,7 @@ async def tunnelled() -> tuple[float, float]:
         frames = registry.counters.frames_received - before
         for route in near:
             route.close()
-        await registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
         return frames / elapsed, received / elapsed
 
 

@@ -57,7 +57,7 @@ async def test_close_is_idempotent_and_told_once() -> None:
         with pytest.raises(RouteClosedError):
             far.try_send(b"x")
         for end in (pair.dialing, pair.accepting):
-            await end.registry.wait_rest(LIMIT_S)
+            await end.registry.wait_idle(LIMIT_S)
             assert [c.reason for c in end.closes[near.conn_id]] == [CloseReason.CANCELLED]
 
 
@@ -149,7 +149,7 @@ class TestUnbound:
             counters = pair.dialing.registry.counters
             await until(lambda: counters.channel_closed == 5)
             pair.dialing_carrier.flowing.set()
-            await pair.accepting.registry.wait_rest(LIMIT_S)
+            await pair.accepting.registry.wait_idle(LIMIT_S)
             assert counters.no_route == 0
             assert closes(pair.dialing_carrier.written) == [(near.conn_id, CloseReason.CANCELLED)]
 
@@ -160,7 +160,7 @@ class TestUnbound:
             second, _ = await pair.open()
             first.close()
             second.close()
-            await pair.accepting.registry.wait_rest(LIMIT_S)
+            await pair.accepting.registry.wait_idle(LIMIT_S)
             pair.dialing.tunnel.writer.try_send(first.conn_id, b"late")
             await until(lambda: pair.accepting.registry.counters.no_route == 1)
             assert pair.accepting.registry.counters.routes_opened == 2
@@ -272,7 +272,7 @@ class TestCorruption:
                 assert (await pair.accepting.run) == Closed(
                     CloseReason.CORRUPT, pair.dialing.lost[0].detail, by_peer=True
                 )
-            await pair.dialing.registry.wait_rest(LIMIT_S)
+            await pair.dialing.registry.wait_idle(LIMIT_S)
             assert {conn_id: len(ends) for conn_id, ends in pair.dialing.closes.items()} == {
                 near.conn_id: 1,
                 bystander.conn_id: 1,
@@ -436,11 +436,11 @@ class TestEnd:
                 await pair.dialing.run
             results = await asyncio.gather(*consumers, return_exceptions=True)
             assert all(isinstance(result, RouteClosedError) for result in results)
-            await pair.dialing.registry.wait_rest(LIMIT_S)
+            await pair.dialing.registry.wait_idle(LIMIT_S)
             assert_one_close_each(pair.dialing, [near.conn_id for near, _ in routes], CloseReason.SHUTDOWN)
             async with asyncio.timeout(LIMIT_S):
                 await pair.accepting.run
-            await pair.accepting.registry.wait_rest(LIMIT_S)
+            await pair.accepting.registry.wait_idle(LIMIT_S)
             assert_one_close_each(pair.accepting, [near.conn_id for near, _ in routes], CloseReason.PEER_LOST)
 
     async def test_opening_on_an_ended_tunnel_binds_nothing(self) -> None:

@@ -32,7 +32,7 @@ async def assert_lost(end: End, server: Server, server_end: End, routes: list[Ro
         closed = await end.run
     assert closed.reason is CloseReason.PEER_LOST and not closed.by_peer
     for registry in (end.registry, server.registry):
-        await registry.wait_rest(limit_s)
+        await registry.wait_idle(limit_s)
         assert registry.snapshot().bindings == 0
     for side in (end, server_end):
         assert {conn_id: [c.reason for c in ends] for conn_id, ends in side.closes.items()} == {
@@ -135,7 +135,7 @@ async def test_a_handler_killed_by_server_stop_leaks_nothing() -> None:
         await server.server.stop(0)
         async with asyncio.timeout(LIMIT_S):
             assert (await end.run).reason is CloseReason.PEER_LOST
-        await server.registry.wait_rest(LIMIT_S)
+        await server.registry.wait_idle(LIMIT_S)
         assert [len(ends) for ends in server_end.closes.values()] == [1] * 10
 
 
@@ -220,8 +220,8 @@ async def test_random_kills_under_load() -> None:
         async with asyncio.TaskGroup() as group:
             for proxy in proxies:
                 group.create_task(life(proxy))
-        await registry.wait_rest(LIMIT_S)
-        await server.registry.wait_rest(LIMIT_S)
+        await registry.wait_idle(LIMIT_S)
+        await server.registry.wait_idle(LIMIT_S)
         assert ends == dict.fromkeys(opened, 1)
         assert outcomes["done"] + outcomes["lost"] == len(opened) > 100
         assert registry.snapshot().tunnels == 0

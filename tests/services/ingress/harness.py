@@ -54,10 +54,10 @@ class Rig:
         api, registry = self.ingress.api, self.ingress.registry
         await eventually(lambda: api.metrics.counters.running == 0, "requests running")
         assert api.upstream.counters.active == 0
-        await registry.wait_rest(WITHIN_S)
+        await registry.wait_idle(WITHIN_S)
         assert registry.snapshot().routes == registry.snapshot().permits == 0
         for router in self.routers:
-            await router.registry.wait_rest(WITHIN_S)
+            await router.registry.wait_idle(WITHIN_S)
 
 
 def events(text: str) -> list[Any]:

@@ -185,8 +185,8 @@ class Harness:
         """Nothing is held for any request, anywhere."""
         router = self.router
         await eventually(lambda: not len(router.requests) and not len(router.assignments), "requests and assignments")
-        await router.upstream.wait_rest(LIMIT_S)
-        await router.downstream.wait_rest(LIMIT_S)
+        await router.upstream.wait_idle(LIMIT_S)
+        await router.downstream.wait_idle(LIMIT_S)
         assert (
             len(router.interpreter.machine)
             == router.interpreter.machine.waiting
@@ -242,9 +242,8 @@ async def running(
             "catalog": catalog.address,
             "names_refresh_s": 0.2,
             "heartbeat_expiry_s": 60.0,
-            "pool_keepalive_s": 0.4,
-            "pool_keepalive_jitter_s": 0.1,
             **changes,
+            "pool": {"keepalive_s": 0.4, "keepalive_jitter_s": 0.1, **changes.get("pool", {})},
         }
         service = Service(RouterSettings(**facts), await stack.enter_async_context(asyncio.TaskGroup()))
         router = await assemble(service.settings, service, FAST)  # type: ignore[arg-type]

@@ -81,7 +81,7 @@ async def test_what_was_decided_is_appended_whole() -> None:
 
 async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
     # With one tunnel to each, its end is its worker's; of several the first to break drops its routes and says no more.
-    async with running(None, None, decisions_interval_s=0.0, pool_writers_per_endpoint=1) as harness:
+    async with running(None, None, decisions_interval_s=0.0, pool={"writers_per_endpoint": 1}) as harness:
         stream = await harness.ingress.submit(request(8, 4))
         first = await _next(harness.workers)
         first.accept()

@@ -23,7 +23,7 @@ async def test_a_worker_that_vanishes_and_returns_keeps_its_tunnel() -> None:
 
 
 async def test_past_the_grace_a_vanished_worker_drains_and_is_retired_and_not_lost() -> None:
-    short = {"endpoint_grace_s": 0.3, "pool_drain_ttl_s": 0.4, "pool_force_close_s": 0.4}
+    short = {"pool": {"endpoint_grace_s": 0.3, "drain_ttl_s": 0.4, "force_close_s": 0.4}}
     async with running(None, None, worker_losses=1, **short) as harness:
         stream = await harness.ingress.submit()
         await eventually(lambda: any(worker.jobs for worker in harness.workers), "offered")

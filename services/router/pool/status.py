@@ -5,11 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from libs.contracts.segue.v1 import pool_pb2
-from libs.pool.knobs import PoolPolicy
 from libs.pool.model import Group
+from libs.pool.policy import PoolPolicy
 from libs.pool.pool import PoolStatus
 from libs.pool.telemetry import EndpointView, MapView, PendingView, PoolSnapshot, WriterView
-from services.router.pool_knobs import spelled
+
+
+def policy_to_strings(policy: PoolPolicy) -> dict[str, str]:
+    """Return every setting in the text form that SetPoolPolicy accepts."""
+    return {name: _format_setting(value) for name, value in policy}
+
+
+def _format_setting(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, tuple):
+        return ",".join(value)
+    return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def shown(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
@@ -32,7 +44,7 @@ def shown(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
         bindings=status.bindings,
         permits=status.permits,
         held=status.held,
-        policy=spelled(policy),
+        policy=policy_to_strings(policy),
     )
 
 

@@ -4,15 +4,19 @@ its policy.
 
 from __future__ import annotations
 
+import difflib
+from collections.abc import Mapping
+
 import grpc
+from pydantic import ValidationError
 
 from libs.contracts.segue.v1 import router_pb2
+from libs.pool.policy import PoolPolicy
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
-from services.router.pool_knobs import KnobError, changed, spelled
-from services.router.pool_views import shown
+from services.router.pool.status import policy_to_strings, shown
+from services.router.pool.worker_pool import WorkerPool
 from services.router.uncovered import Uncovered
-from services.router.worker_pool import WorkerPool
 from services.router.workers.monitor import WorkerMonitor
 
 log = get_logger(__name__)
@@ -36,7 +40,7 @@ class InvalidPolicyError(ServiceError):
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
-class PoolCalls:
+class PoolAdmin:
     """See the module."""
 
     def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: Uncovered) -> None:
@@ -85,13 +89,26 @@ class PoolCalls:
 
     def set_policy(self, request: router_pb2.SetPoolPolicyRequest) -> router_pb2.SetPoolPolicyResponse:
         """See Router.SetPoolPolicy. Raises InvalidPolicyError."""
-        try:
-            policy = changed(self._pool.policy, request.knobs)
-        except KnobError as error:
-            raise InvalidPolicyError(str(error), remedy=error.remedy, values={"knob": error.knob}) from None
+        policy = _updated_policy(self._pool.policy, request.knobs)
         if request.knobs:
             log.info("an operator changes the pool's policy", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
             self._monitor.withhold()
             self._uncovered.changed()
-        return router_pb2.SetPoolPolicyResponse(policy=spelled(policy))
+        return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
+
+
+def _updated_policy(policy: PoolPolicy, knobs: Mapping[str, str]) -> PoolPolicy:
+    for name in knobs:
+        if name not in PoolPolicy.model_fields:
+            similar = difflib.get_close_matches(name, PoolPolicy.model_fields, n=1)
+            remedy = f"did you mean {similar[0]}?" if similar else "GetPool lists every knob"
+            raise InvalidPolicyError(f"the pool has no knob {name!r}", remedy=remedy, values={"knob": name})
+    try:
+        return policy.updated(**{name: value.strip() for name, value in knobs.items()})
+    except ValidationError as error:
+        problem = error.errors()[0]
+        # A rule that relates two knobs has no location. Its message names both.
+        name = str(problem["loc"][0]) if problem["loc"] else ""
+        message = f"{name} = {problem['input']!r}: {problem['msg']}" if name else str(problem["ctx"]["error"])
+        raise InvalidPolicyError(message, remedy="correct the value; nothing was changed", values=dict(knobs)) from None

@@ -9,15 +9,15 @@ from typing import Any
 
 import grpc
 import pytest
+from services.router.pool_settings import PREFIX, PoolSettings
 
 from libs.contracts.segue.v1 import catalog_pb2, router_pb2
 from libs.controller.discovery import Rejection
 from libs.controller.protocol import ErrorDelivery, StatusCode
 from libs.controller.router.effects import Outcome
-from libs.pool.knobs import PoolPolicy
+from libs.pool.policy import PoolPolicy
 from libs.service.errors import read_error
 from libs.tunnel import CloseReason
-from services.router.pool_settings import PREFIX, PoolSettings
 from services.router.settings import RouterSettings
 from tests.services.router.direct import by_hand
 from tests.services.router.fake_catalog import FINGERPRINT
@@ -376,7 +376,7 @@ async def test_a_request_without_cover_is_answered_in_the_policys_time(knobs: di
 
 
 async def test_no_more_requests_are_held_than_policy_says() -> None:
-    async with running(pool_no_coverage_wait_s=LIMIT_S, pool_hold_max=2) as harness:
+    async with running(pool={"no_coverage_wait_s": LIMIT_S, "hold_max": 2}) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         end = await (await harness.ingress.submit()).end()
@@ -388,7 +388,7 @@ async def test_no_more_requests_are_held_than_policy_says() -> None:
 
 
 async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_forgotten() -> None:
-    async with running(pool_no_coverage_wait_s=LIMIT_S) as harness, scripted_worker("late", Job.run) as late:
+    async with running(pool={"no_coverage_wait_s": LIMIT_S}) as harness, scripted_worker("late", Job.run) as late:
         stream, gone = await harness.ingress.submit(), await harness.ingress.submit()
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         gone.cancel()
@@ -398,7 +398,7 @@ async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_f
 
 
 async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_other() -> None:
-    async with by_hand() as (worker, address), running(pool_no_coverage="direct", **CALM) as harness:
+    async with by_hand() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
         endpoint = catalog_pb2.Endpoint(
             worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
@@ -412,7 +412,7 @@ async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_othe
 
 
 async def test_direct_a_drained_worker_is_not_called_either() -> None:
-    async with by_hand() as (worker, address), running(pool_no_coverage="direct", **CALM) as harness:
+    async with by_hand() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
         endpoint = catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         await harness.catalog.put(endpoint)
         asked = router_pb2.DrainEndpointRequest(worker="w9")
@@ -431,7 +431,7 @@ async def test_direct_a_drained_worker_is_not_called_either() -> None:
 
 
 async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> None:
-    async with by_hand() as (_, address), running(pool_no_coverage_wait_s=10 * LIMIT_S, **CALM) as harness:
+    async with by_hand() as (_, address), running(pool={"no_coverage_wait_s": 10 * LIMIT_S}, **CALM) as harness:
         held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         await set_policy(harness, no_coverage="fail")
@@ -450,11 +450,11 @@ async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> 
 
 
 def test_every_knob_of_the_pool_is_a_setting() -> None:
-    knobs = {field.name for field in fields(PoolPolicy)} - {"vanish_grace_s"}
+    knobs = {field.name for field in fields(PoolPolicy)} - {"endpoint_grace_s"}
     assert {name.removeprefix(PREFIX) for name in PoolSettings.model_fields if name.startswith(PREFIX)} == knobs
-    settings = RouterSettings(catalog="127.0.0.1:1", endpoint_grace_s=7, pool_writers_per_endpoint=3, pool_cores=2)
+    settings = RouterSettings(catalog="127.0.0.1:1", endpoint_grace_s=7, pool={"writers_per_endpoint": 3, "cores": 2})
     policy = settings.pool_policy()
-    assert (policy.vanish_grace_s, policy.writers_per_endpoint, policy.cores) == (7, 3, 2)
+    assert (policy.endpoint_grace_s, policy.writers_per_endpoint, policy.cores) == (7, 3, 2)
 
 
 def test_every_setting_of_the_pool_is_documented_with_its_default() -> None:
@@ -472,4 +472,4 @@ def test_every_setting_of_the_pool_is_documented_with_its_default() -> None:
 
 def test_a_policy_that_cannot_be_is_refused_with_the_setting_named() -> None:
     with pytest.raises(ValueError, match="pool_idle_writers_per_endpoint"):
-        RouterSettings(catalog="127.0.0.1:1", pool_idle_writers_per_endpoint=3)
+        RouterSettings(catalog="127.0.0.1:1", pool={"idle_writers_per_endpoint": 3})

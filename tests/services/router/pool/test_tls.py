@@ -96,7 +96,7 @@ async def test_an_address_that_has_come_to_another_worker_is_given_nothing(autho
 async def test_a_call_round_the_pool_is_to_that_name_too(authority: Authority, shown: str, served: bool) -> None:
     async with (
         by_hand(authority(shown)) as (worker, address),
-        running(pool_no_coverage="direct", attempts=2, identity=authority, **CALM) as harness,
+        running(pool={"no_coverage": "direct"}, attempts=2, identity=authority, **CALM) as harness,
     ):
         await harness.catalog.put(
             catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])

@@ -16,8 +16,8 @@ from libs.controller import catalog_facts
 from libs.controller.wire.merging import merge_deltas
 from libs.pool.effects import Notice, Warn
 from libs.pool.hooks import Hooks, Loss, Writer
-from libs.pool.knobs import PoolPolicy
 from libs.pool.model import Cell, Endpoint, WorkerTarget
+from libs.pool.policy import PoolPolicy
 from libs.pool.pool import TunnelPool
 from libs.pool.readiness import Readiness
 from libs.service.channel import open_channel
@@ -78,9 +78,9 @@ class WorkerPool:
         """A route to that process, its first payload on the way. Raises what TunnelPool.bind does."""
         return await self.pool.bind(WorkerTarget(worker, epoch), payload)
 
-    def takes(self, worker: str) -> bool:
+    def can_bind(self, worker: str) -> bool:
         """Whether an assignment for the worker would find a tunnel."""
-        return self.pool.takes(WorkerTarget(worker))
+        return self.pool.can_bind(WorkerTarget(worker))
 
     def addresses(self, worker: str) -> Sequence[str]:
         """Where the endpoint map says that the worker listens, but for what an operator has taken out of use."""
