@@ -300,8 +300,8 @@ class CheckpointCounts:
     """
 
     pending: int
+    deferred: int
     dropped: int
-    lost: int
 
 
 class Checkpointer(Protocol):

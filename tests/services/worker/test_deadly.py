@@ -11,7 +11,7 @@ import pytest
 from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
 from services.worker.deadly import DeadlyRuntime, has
 from tests.services.worker.conftest import Process, worker_process
-from tests.services.worker.rig import running
+from tests.services.worker.harness import running
 
 SEQUENCE = (7, 8, 9)
 

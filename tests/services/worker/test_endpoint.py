@@ -13,7 +13,7 @@ from libs.controller.worker.machine import Phase
 from libs.service.errors import read_error
 from libs.tunnel import ChannelLimits, CloseReason, TunnelConfig
 from services.worker.engines.echo.model import echo_token
-from tests.services.worker.rig import EPOCH, SALT, Exchange, Router, Running, routing, running, until
+from tests.services.worker.harness import EPOCH, SALT, Exchange, Router, Running, routing, running, until
 
 PROMPT = tuple(range(100, 140))
 

@@ -11,7 +11,7 @@ from libs.continuation.chain import plan, root
 from libs.controller.discovery import HeartbeatAccepted, Registry
 from libs.controller.protocol import Tier
 from libs.controller.residency import ResidencyIndex
-from tests.services.worker.rig import EPOCH, SALT, routing, running, until
+from tests.services.worker.harness import EPOCH, SALT, routing, running, until
 
 PROMPT = tuple(range(600))
 

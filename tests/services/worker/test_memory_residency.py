@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from libs.controller.protocol import Gone, Tier
 from services.worker.handlers import InMemory, MemoryChanges
 from services.worker.worker import Unstored
-from tests.services.worker.rig import running
+from tests.services.worker.harness import running
 
 FINGERPRINT = "ab" * 32
 

@@ -12,7 +12,7 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2, worker_pb2_grpc
 from tests.services.worker.conftest import Process, catalog_process, worker_process
-from tests.services.worker.rig import SALT
+from tests.services.worker.harness import SALT
 
 if TYPE_CHECKING:
     from cli.embedded.etcd import EtcdServer

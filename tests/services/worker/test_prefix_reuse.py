@@ -19,7 +19,7 @@ from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
 from tests.libs.controller.world import MODEL, SALT, a_request, heartbeat, observe
-from tests.services.worker import rig
+from tests.services.worker import harness as rig
 from tests.services.worker.pool_device import Device, key, prefix_marks
 
 

@@ -21,7 +21,7 @@ from libs.service.transport import Transport
 from services.worker.endpoint.registration import CatalogAbsentError, DuplicateWorkerError, Registration
 from services.worker.engines.echo.model import echo_model
 from tests.services.worker.conftest import Process, catalog_process, worker_process
-from tests.services.worker.rig import until
+from tests.services.worker.harness import until
 from tests.support.paths import REPO_ROOT
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ def test_an_echo_worker_never_loads_torch(tmp_path: Path) -> None:
     """The whole echo path, in a process of its own: what it imports is what an image without torch must hold."""
     program = """
 import asyncio, json, sys
-from tests.services.worker.rig import routing, running
+from tests.services.worker.harness import routing, running
 async def main():
     async with running() as worker, routing(worker, "r") as router:
         exchange = await router.offer((1, 2, 3), 4)

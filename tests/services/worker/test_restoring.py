@@ -16,7 +16,7 @@ from libs.paging.pool import PagePool
 from libs.tunnel import CloseReason
 from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
 from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoTiers
-from tests.services.worker.rig import SALT, Running, routing, running, until
+from tests.services.worker.harness import SALT, Running, routing, running, until
 
 PROMPT = tuple(range(1_500))
 

@@ -15,8 +15,8 @@ from libs.paging.eviction import EvictionReason
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
+from tests.services.worker.harness import routing, running, until
 from tests.services.worker.pool_device import key
-from tests.services.worker.rig import routing, running, until
 
 DOCUMENT = tuple(range(1_000))
 COSTS = {"echo_prefill_ms": 0.1, "max_num_batched_tokens": 64, "lanes": 4}

@@ -8,7 +8,7 @@ import pytest
 from libs.contracts.segue.v1 import worker_pb2
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import ResultStatus
-from tests.services.worker.rig import routing, running
+from tests.services.worker.harness import routing, running
 from tests.support.crashes import recorded_crashes
 
 
