@@ -1,23 +1,25 @@
-"""The exactness oracle: transformers' own forward, in a process that imports none of Segue's code.
+"""Compare generated tokens with transformers' own forward pass. This script imports none of Segue's code.
 
-    python cli/reference.py MODEL_FOLDER < cases.jsonl > verdicts.jsonl
+    python cli/reference.py MODEL_FOLDER < generations.jsonl > results.jsonl
 
-A case is {"id", "tokens", "generated", "sampling"?, "choice"?, "logprobs"?}: the prompt's ids, the ids that were
-delivered, if they were drawn, how, and what was said of their probabilities: [of the token, [[id, of the id], …]] each.
-Teacher forcing: one forward over prompt + delivered tokens with a contiguous cache, fp32; each delivered token is then
-judged by the logits before it. Greedy: its logit's distance from the largest, and whether it is the argmax. Sampled:
-the draw is done again on the reference logits, by an independent implementation of Philox4x32-10 (Salmon et al., 2011)
-and of the filters below, and must give the same token.
+The method is teacher forcing: one float32 forward pass over the prompt and the output gives the logits at every
+output position, and an independent sampler then chooses each token again. This script only measures differences;
+`cli/exactness.py` runs it and decides which differences are floating-point ties.
 
-A verdict is {"id", "tokens", "max_gap", "argmax", "mismatches", "logprob_gap"}: how many tokens were judged, the
-largest distance, how many were the argmax, for shaped cases at which indices another token was drawn, with the distance
-of the uniform from the drawn token's interval (of its logit from the largest, where nothing is drawn), and the largest
-distance of a log-probability that was said; a token that should have been in a list and is not counts too.
+Fields of an input line:
+    id: A label, copied to the result.
+    tokens, generated: Token ids of the prompt and of the output.
+    sampling: Optional sampling parameters. `mask: {"modulus": m}` stands in for a grammar (see `adjust_logits`).
+    choice: Optional index of the output among the choices of one request.
+    logprobs: Optional. For each output token, `[logprob, [[top id, top logprob], ...]]`.
 
-The order of operations of a draw: repetition penalty (prompt and output), frequency and presence penalties (output),
-logit_bias, the mask, temperature, top_k, top_p, min_p, then the inverse of the cumulative distribution over ascending
-token ids, in float64. The mask stands in for a grammar: {"modulus": m} allows the ids that are, modulo m, the output's
-length plus the sum of its ids.
+Fields of a result line:
+    tokens, argmax: The number of output tokens, and how many of them have the largest raw logit.
+    mismatches: `{index, token, expected, distance}` wherever the reference chooses another token. The distance is a
+        logit difference for greedy decoding. For sampling, it is how far the random number missed the token's
+        interval of the cumulative distribution.
+    max_gap: The largest such distance for greedy decoding, and 0 for sampling.
+    logprob_gap: The largest error of a reported log-probability.
 """
 
 import json
@@ -28,13 +30,14 @@ import numpy as np
 import torch
 from transformers import AutoModelForCausalLM
 
+# Multipliers and key increments of Philox4x32-10 (Salmon et al., "Parallel random numbers", 2011).
 M0, M1 = 0xD2511F53, 0xCD9E8D57
 W0, W1 = 0x9E3779B9, 0xBB67AE85
 MASK = 0xFFFFFFFF
 
 
 def philox_uniform(seed: int, position: int, choice: int) -> float:
-    """One uniform in [0, 1): the first two output words as 53 bits."""
+    """Return the random number in [0, 1) for a position, made of 53 bits of Philox's first two output words."""
     counter = [position & MASK, position >> 32, choice & MASK, choice >> 32]
     key = [seed & MASK, (seed >> 32) & MASK]
     for _ in range(10):
@@ -45,110 +48,98 @@ def philox_uniform(seed: int, position: int, choice: int) -> float:
     return (((counter[0] << 32) | counter[1]) >> 11) * 2.0**-53
 
 
-def shaped(logits: np.ndarray, sampling: dict, prompt: list[int], output: list[int]) -> np.ndarray:
-    """Logits (float64) after penalties, bias and mask."""
-    x = logits.astype(np.float64)
+def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output: list[int]) -> np.ndarray:
+    """Apply the penalties, the logit bias and the mask to logits of shape [vocab]. The result is float64."""
+    logits = logits.astype(np.float64)
     repetition = sampling.get("repetition_penalty") or 1.0
     if repetition != 1.0:
         seen = np.unique(np.array(prompt + output))
-        x[seen] = np.where(x[seen] > 0, x[seen] / repetition, x[seen] * repetition)
+        logits[seen] = np.where(logits[seen] > 0, logits[seen] / repetition, logits[seen] * repetition)
     if output and (sampling.get("presence_penalty") or sampling.get("frequency_penalty")):
         ids, counts = np.unique(np.array(output), return_counts=True)
-        x[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
+        logits[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
     for token, bias in sampling.get("logit_bias", {}).items():
-        x[int(token)] += bias
+        logits[int(token)] += bias
     if sampling.get("mask"):
+        # As with a real grammar, the allowed tokens depend on the whole output so far.
         modulus = sampling["mask"]["modulus"]
-        x[np.arange(len(x)) % modulus != (len(output) + sum(output)) % modulus] = -np.inf
-    return x
+        logits[np.arange(len(logits)) % modulus != (len(output) + sum(output)) % modulus] = -np.inf
+    return logits
 
 
-def filtered(x: np.ndarray, sampling: dict) -> np.ndarray:
-    """Probabilities (float64, ascending ids) a token is drawn from, of its shaped logits."""
-    x = x / sampling["temperature"]
-    p = np.exp(x - x.max())
-    p /= p.sum()
-    keep = np.ones(len(p), dtype=bool)
+def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
+    """Apply temperature, top-k, top-p and min-p, in that order, and return probabilities of shape [vocab]."""
+    logits = logits / sampling["temperature"]
+    probs = np.exp(logits - logits.max())
+    probs /= probs.sum()
+    keep = np.ones(len(probs), dtype=bool)
     top_k, top_p = sampling.get("top_k") or 0, sampling.get("top_p") or 1.0
     if top_k or top_p < 1.0:
-        # Most likely first, the lower id among equals.
-        order = np.lexsort((np.arange(len(p)), -p))
+        # Sort by descending probability, and break ties by ascending id.
+        order = np.lexsort((np.arange(len(probs)), -probs))
         if top_k:
             keep[order[top_k:]] = False
         if top_p < 1.0:
-            q = np.where(keep, p, 0.0)
-            q /= q.sum()
-            before = np.cumsum(q[order]) - q[order]
-            keep[order[before >= top_p]] = False
+            kept = np.where(keep, probs, 0.0)
+            kept /= kept.sum()
+            mass_before = np.cumsum(kept[order]) - kept[order]
+            keep[order[mass_before >= top_p]] = False
     if sampling.get("min_p"):
-        keep &= p >= sampling["min_p"] * p.max()
-    p = np.where(keep, p, 0.0)
-    return p / p.sum()
+        keep &= probs >= sampling["min_p"] * probs.max()
+    probs = np.where(keep, probs, 0.0)
+    return probs / probs.sum()
 
 
-def logprob_gap(row: np.ndarray, token: int, said: list) -> float:
-    """How far what was said of one token is from the truth."""
-    x = row.astype(np.float64)
-    truth = x - x.max() - math.log(np.exp(x - x.max()).sum())
-    chosen, top = said
-    gaps = [abs(chosen - truth[token])] + [abs(value - truth[one]) for one, value in top]
+def logprob_gap(logits: np.ndarray, token: int, reported: list) -> float:
+    """Return the largest error in one position's log-probabilities. A token missing from the top list counts too."""
+    logits = logits.astype(np.float64)
+    expected = logits - logits.max() - math.log(np.exp(logits - logits.max()).sum())
+    chosen, top = reported
+    gaps = [abs(chosen - expected[token])] + [abs(value - expected[top_id]) for top_id, value in top]
     if top:
-        left_out = np.delete(truth, [one for one, _ in top])
-        gaps.append(max(0.0, float(left_out.max()) - min(value for _, value in top)))
+        unlisted = np.delete(expected, [top_id for top_id, _ in top])
+        gaps.append(max(0.0, float(unlisted.max()) - min(value for _, value in top)))
     return max(gaps)
 
 
-def judge(model: torch.nn.Module, case: dict) -> dict:
-    """The verdict on one case."""
-    prompt, generated = case["tokens"], case["generated"]
-    ids = torch.tensor([prompt + generated[:-1]])
+def compare(model: torch.nn.Module, generation: dict) -> dict:
+    """Turn one input line into its result line."""
+    prompt, output = generation["tokens"], generation["generated"]
+    sampling = generation.get("sampling") or {}
     with torch.inference_mode():
-        logits = model(input_ids=ids, logits_to_keep=len(generated)).logits[0].float().numpy()
-    sampling = case.get("sampling") or {}
-    plain = not any(
-        sampling.get(name)
-        for name in ("temperature", "presence_penalty", "frequency_penalty", "logit_bias", "repetition_penalty", "mask")
-    )
-    max_gap, argmax, mismatches = 0.0, 0, []
-    gaps = [
-        logprob_gap(logits[index], token, said)
-        for index, (token, said) in enumerate(zip(generated, case.get("logprobs") or [], strict=False))
-    ]
-    for index, token in enumerate(generated):
-        row = logits[index]
-        best = int(np.argmax(row))
-        argmax += token == best
-        if plain:
-            max_gap = max(max_gap, float(row[best] - row[token]))
-            continue
-        x = shaped(row, sampling, prompt, generated[:index])
-        if sampling.get("temperature", 0.0) == 0.0:
-            expected = int(np.argmax(x))
-            distance = float(x[expected] - x[token])
+        input_ids = torch.tensor([prompt + output[:-1]])
+        logits = model(input_ids=input_ids, logits_to_keep=len(output)).logits[0].float().numpy()
+
+    max_gap, mismatches = 0.0, []
+    for index, token in enumerate(output):
+        adjusted = adjust_logits(logits[index], sampling, prompt, output[:index])
+        if sampling.get("temperature"):
+            probs = sampling_probabilities(adjusted, sampling)
+            uniform = philox_uniform(sampling["seed"], len(prompt) + index, generation.get("choice", 0))
+            cumulative = np.cumsum(probs)
+            expected = int(np.searchsorted(cumulative, uniform * cumulative[-1], side="right"))
+            distance = float(min(abs(uniform - cumulative[token]), abs(uniform - (cumulative[token] - probs[token]))))
         else:
-            p = filtered(x, sampling)
-            u = philox_uniform(sampling["seed"], len(prompt) + index, case.get("choice", 0))
-            cumulative = np.cumsum(p)
-            expected = int(np.searchsorted(cumulative, u * cumulative[-1], side="right"))
-            distance = float(min(abs(u - cumulative[token]), abs(u - (cumulative[token] - p[token]))))
+            expected = int(np.argmax(adjusted))
+            distance = float(adjusted[expected] - adjusted[token])
+            max_gap = max(max_gap, distance)
         if expected != token:
             mismatches.append({"index": index, "expected": expected, "token": token, "distance": distance})
     return {
-        "id": case["id"],
-        "tokens": len(generated),
-        "max_gap": max_gap,
-        "argmax": argmax,
+        "id": generation["id"],
+        "tokens": len(output),
+        "argmax": int((logits.argmax(axis=-1) == output).sum()),
         "mismatches": mismatches,
-        "logprob_gap": max(gaps, default=0.0),
+        "max_gap": max_gap,
+        "logprob_gap": max(map(logprob_gap, logits, output, generation.get("logprobs") or []), default=0.0),
     }
 
 
 def main() -> None:
-    """Entry point."""
     model = AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype=torch.float32, attn_implementation="sdpa").eval()
     for line in sys.stdin:
         if line.strip():
-            print(json.dumps(judge(model, json.loads(line))), flush=True)
+            print(json.dumps(compare(model, json.loads(line))), flush=True)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from cli.embedded.cluster import (
     StateLockedError,
     clear,
     port_is_free,
-    running,
+    run_cluster,
 )
 from cli.embedded.logs import ClusterLogs
 from cli.embedded.models import ModelUnavailableError
@@ -91,7 +91,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
     _on_stop_signal(this_task.cancel)
     async with AsyncExitStack() as stack:
         with _startup_progress() as progress:
-            cluster = await stack.enter_async_context(running(spec, logs, progress))
+            cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
         stop = asyncio.Event()
         _on_stop_signal(stop.set)
         addresses = LocalCluster(
@@ -133,7 +133,7 @@ def _startup_progress() -> Iterator[Callable[[str, float], None]]:
 def _summary(cluster: Cluster, log_folder: Path) -> str:
     rows = {
         "API": cluster.base_url,
-        "model": ", ".join(cluster.folders),
+        "model": ", ".join(cluster.model_folders),
         "router": f"{cluster.router_target} (gRPC)",
         "catalog": f"{cluster.catalog_target} (gRPC)",
         **{name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()},
@@ -147,7 +147,7 @@ def _summary(cluster: Cluster, log_folder: Path) -> str:
         "Try these in another terminal:\n\n"
         f"{segue} chat        # chat, and see what each turn reused\n"
         f"{segue} cache ls    # list the stored KV cache\n"
-        f"{curl_example(cluster, next(iter(cluster.folders)))}\n"
+        f"{curl_example(cluster, next(iter(cluster.model_folders)))}\n"
     )
 
 

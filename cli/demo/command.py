@@ -16,17 +16,17 @@ import httpx
 from pydantic import JsonValue
 from rich.console import Console
 
+from cli.demo.admin_client import Facts, NotInTimeError
+from cli.demo.api_client import ApiClient, StreamBrokenError
 from cli.demo.echo import ECHO_SETTINGS, run_echo
 from cli.demo.exact import ReferenceFailedError
-from cli.demo.facts import Facts, NotInTimeError
 from cli.demo.record import Record, draw, write_report
 from cli.demo.scenario import ScenarioFailedError, run_scenario
-from cli.demo.talk import StreamBrokenError, Talker
-from cli.embedded.cluster import Cluster, ClusterSpec, running
+from cli.embedded.cluster import Cluster, ClusterSpec, run_cluster
 from cli.up import START_ERRORS
 
 FAILURES = (*START_ERRORS, NotInTimeError, ReferenceFailedError, ScenarioFailedError, StreamBrokenError)
-Scenes = Callable[[Cluster, Talker, Facts, Callable[[str], None]], Awaitable[Record]]
+Scenes = Callable[[Cluster, ApiClient, Facts, Callable[[str], None]], Awaitable[Record]]
 
 
 def run(*, model: str, device: str, echo: bool, threads: int | None, report: Path) -> int:
@@ -85,12 +85,12 @@ async def _play(spec: ClusterSpec, scenes: Scenes, log: Path, console: Console) 
                 said.append(doing)
                 say(doing)
 
-        async with running(spec, sink, progress) as cluster:
-            name = next(iter(cluster.folders))
+        async with run_cluster(spec, sink, progress) as cluster:
+            name = next(iter(cluster.model_folders))
             facts = Facts(cluster.catalog_target, cluster.router_target, name, cluster.tenant_secret)
             try:
                 async with httpx.AsyncClient() as http:
-                    return await scenes(cluster, Talker(cluster.base_url, name, http), facts, say)
+                    return await scenes(cluster, ApiClient(cluster.base_url, name, http), facts, say)
             finally:
                 await facts.aclose()
 

@@ -11,10 +11,10 @@ import re
 import urllib.request
 from collections.abc import Callable
 
-from cli.demo.facts import Facts
+from cli.demo.admin_client import Facts
+from cli.demo.api_client import Answer, ApiClient
 from cli.demo.record import PAGE_TOKENS, Record, Turn
 from cli.demo.scenario import demo_text
-from cli.demo.talk import Answer, Talker
 from cli.embedded.cluster import Cluster
 
 ECHO_SETTINGS = {"max_control_tasks": "4"}
@@ -25,10 +25,10 @@ KILL_AFTER = 20
 _DECLINES = re.compile(r"^segue_router_declines_total\{[^}]*\}\s+([0-9.e+]+)", re.MULTILINE)
 
 
-async def run_echo(cluster: Cluster, talker: Talker, facts: Facts, say: Callable[[str], None]) -> Record:
+async def run_echo(cluster: Cluster, api: ApiClient, facts: Facts, say: Callable[[str], None]) -> Record:
     """All scenes on a ready echo cluster."""
     record = Record()
-    ids = (await talker.tokenize(demo_text()))[:600]
+    ids = (await api.tokenize(demo_text()))[:600]
 
     say("observation and ranking")
     ranked = (await facts.explain(ids)).ranked
@@ -36,17 +36,17 @@ async def run_echo(cluster: Cluster, talker: Talker, facts: Facts, say: Callable
     record.check("every worker is ranked", workers, sorted(cluster.workers), workers == sorted(cluster.workers))
 
     say("offer, acceptance, deltas, result: cold, then resident")
-    cold = await _turn(record, talker, "cold", "computed", ids, 16, 0)
+    cold = await _turn(record, api, "cold", "computed", ids, 16, 0)
     follow = cold.answer.served.prompt_token_ids + cold.answer.served.token_ids + ids[:8]
     record.waits_ms["cold resident"] = await facts.resident(follow)
-    resident = await _turn(record, talker, "resident", "same worker", follow, 16, len(cold.answer.processed))
+    resident = await _turn(record, api, "resident", "same worker", follow, 16, len(cold.answer.processed))
     computed = resident.answer.served.computed_tokens
     limit = resident.new_tokens + PAGE_TOKENS
     record.check("a resident turn computes the new tokens", computed, limit, computed <= limit)
 
     say("a burst: declines, and other candidates")
     before = await _declines(cluster)
-    burst = await asyncio.gather(*(talker.complete(ids[: 40 + n], 24) for n in range(BURST)))
+    burst = await asyncio.gather(*(api.complete(ids[: 40 + n], 24) for n in range(BURST)))
     declined = await _declines(cluster) - before
     served = sorted({answer.served.worker for answer in burst})
     record.check("declined offers", declined, "> 0", declined > 0)
@@ -54,8 +54,8 @@ async def run_echo(cluster: Cluster, talker: Talker, facts: Facts, say: Callable
     record.check("and all are answered", len(burst), BURST, all(len(one.served.token_ids) == 24 for one in burst))
 
     say("kill -9 in mid-stream: the stream goes on")
-    killed = await _turn_with_kill(record, cluster, talker, ids)
-    whole = await talker.complete(ids, STREAM_TOKENS)
+    killed = await _turn_with_kill(record, cluster, api, ids)
+    whole = await api.complete(ids, STREAM_TOKENS)
     same = killed.answer.served.token_ids == whole.served.token_ids
     killed.exact = same
     both = killed.answer.served.workers
@@ -65,15 +65,15 @@ async def run_echo(cluster: Cluster, talker: Talker, facts: Facts, say: Callable
 
 
 async def _turn(
-    record: Record, talker: Talker, name: str, what: str, ids: list[int], tokens: int, history: int
+    record: Record, api: ApiClient, name: str, what: str, ids: list[int], tokens: int, history: int
 ) -> Turn:
-    turn = Turn(name, what, await talker.complete(ids, tokens), history)
+    turn = Turn(name, what, await api.complete(ids, tokens), history)
     record.turns.append(turn)
     return turn
 
 
-async def _turn_with_kill(record: Record, cluster: Cluster, talker: Talker, ids: list[int]) -> Turn:
-    from cli.demo.facts import describe
+async def _turn_with_kill(record: Record, cluster: Cluster, api: ApiClient, ids: list[int]) -> Turn:
+    from cli.demo.admin_client import describe
 
     killed: list[str] = []
 
@@ -86,7 +86,7 @@ async def _turn_with_kill(record: Record, cluster: Cluster, talker: Talker, ids:
                 worker.child.kill()
                 return
 
-    answer: Answer = await talker.complete(ids, STREAM_TOKENS, kill_once)
+    answer: Answer = await api.complete(ids, STREAM_TOKENS, kill_once)
     turn = Turn("killed", "in mid-stream", answer, 0)
     record.turns.append(turn)
     return turn

@@ -12,8 +12,8 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
+from cli.demo.api_client import Answer
 from cli.demo.exact import Case, Verdict
-from cli.demo.talk import Answer
 
 PAGE_TOKENS = 16
 _ROOMY_COLUMNS = 116

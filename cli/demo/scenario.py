@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from importlib.resources import files
 
 from cli.demo import exact
-from cli.demo.facts import Facts, describe, drain, drop_from_page_cache
+from cli.demo.admin_client import Facts, describe, drain, drop_from_page_cache
+from cli.demo.api_client import Answer, ApiClient
 from cli.demo.record import PAGE_TOKENS, Record, Turn
-from cli.demo.talk import Answer, Talker
 from cli.embedded.cluster import Cluster, WorkerHandle
 
 COLD_TOKENS = 1_500
@@ -47,10 +47,10 @@ class _Chat:
 class Scenario:
     """One run against one cluster. `say` tells a person what is going on."""
 
-    def __init__(self, cluster: Cluster, talker: Talker, facts: Facts, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: Cluster, api: ApiClient, facts: Facts, say: Callable[[str], None]) -> None:
         self.record = Record()
         self._cluster = cluster
-        self._talker = talker
+        self._talker = api
         self._facts = facts
         self._say = say
         self._messages: list[dict[str, str]] = []
@@ -196,7 +196,7 @@ class Scenario:
     async def _judge_exactness(self) -> None:
         self._say("judging every turn by transformers' own forward")
         verdicts = await exact.judge(
-            self._cluster.folders[self._talker.model], [turn.case() for turn in self.record.turns]
+            self._cluster.model_folders[self._talker.model], [turn.case() for turn in self.record.turns]
         )
         for turn in self.record.turns:
             turn.verdict = verdicts[turn.name]
@@ -246,7 +246,7 @@ def demo_text() -> str:
     return files("cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
 
 
-async def run_scenario(cluster: Cluster, talker: Talker, facts: Facts, say: Callable[[str], None]) -> Record:
+async def run_scenario(cluster: Cluster, api: ApiClient, facts: Facts, say: Callable[[str], None]) -> Record:
     """All scenes on a ready cluster."""
     async with asyncio.timeout(1_800):
-        return await Scenario(cluster, talker, facts, say).run()
+        return await Scenario(cluster, api, facts, say).run()

@@ -47,14 +47,14 @@ class ChildSpec:
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
     """Added to the parent's environment."""
-    scrub: tuple[str, ...] = ()
+    drop_env_prefixes: tuple[str, ...] = ()
     """Prefixes of inherited environment variables the child must not see."""
     cwd: Path | None = None
     probe: Probe | None = None
     """None: ready as soon as it is spawned."""
-    ready_within: float = 60.0
-    probe_every: float = 0.05
-    stop_within: float = 10.0
+    ready_timeout_s: float = 60.0
+    probe_interval_s: float = 0.05
+    stop_timeout_s: float = 10.0
     """From SIGTERM to SIGKILL."""
     restart: bool = True
     backoff: float = 0.5
@@ -97,7 +97,7 @@ class Child:
 
     async def wait_ready(self, within: float | None = None) -> None:
         """Returns when READY; raises ChildFailedError if the child ended for good or `within` seconds passed."""
-        within = self.spec.ready_within if within is None else within
+        within = self.spec.ready_timeout_s if within is None else within
         try:
             async with asyncio.timeout(within), self._changed:
                 await self._changed.wait_for(lambda: self.state in (State.READY, State.ENDED))
@@ -127,14 +127,14 @@ class Child:
                 os.killpg(self.pid, signum)
 
     async def stop(self) -> None:
-        """SIGTERM, at most `stop_within` seconds, SIGKILL; returns when the process is reaped."""
+        """SIGTERM, at most `stop_timeout_s` seconds, SIGKILL; returns when the process is reaped."""
         self._stopping = True
         self._wake.set()
         self.kill(signal.SIGTERM)
         try:
-            await self.wait_ended(self.spec.stop_within)
+            await self.wait_ended(self.spec.stop_timeout_s)
         except TimeoutError:
-            self._say(f"supervisor: still alive {self.spec.stop_within:g} s after SIGTERM: killing it")
+            self._say(f"supervisor: still alive {self.spec.stop_timeout_s:g} s after SIGTERM: killing it")
             self.kill(signal.SIGKILL)
             await self.wait_ended(5.0)
 
@@ -163,7 +163,7 @@ class Child:
     async def _one_process(self) -> None:
         await self._set(State.STARTING)
         parent = os.getpid()
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(self.spec.scrub or ("\0",))}
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith(self.spec.drop_env_prefixes or ("\0",))}
         try:
             process = await asyncio.create_subprocess_exec(
                 *self.spec.argv,
@@ -205,7 +205,7 @@ class Child:
                     break
             except Exception:  # noqa: S110 - "not yet" by contract; the deadline reports
                 pass
-            await asyncio.sleep(self.spec.probe_every)
+            await asyncio.sleep(self.spec.probe_interval_s)
         await self._set(State.READY)
 
     async def _pump(self, stream: asyncio.StreamReader) -> None:
@@ -250,7 +250,7 @@ class Supervisor:
         """Spawns and waits until ready. Raises ChildFailedError (and keeps nothing of it) if that fails."""
         child = self.spawn(spec)
         try:
-            await self.first_ready(child)
+            await self.wait_started(child)
         except BaseException:
             await self.stop(child)
             raise
@@ -274,7 +274,7 @@ class Supervisor:
         for child in reversed(self.children):
             await self.stop(child)
 
-    async def first_ready(self, child: Child) -> None:
+    async def wait_started(self, child: Child) -> None:
         """As wait_ready, but an exit before the first readiness is final: a server that cannot start says why."""
         ready = asyncio.ensure_future(child.wait_ready())
         crash = asyncio.ensure_future(child.wait_crashed())

@@ -128,7 +128,7 @@ class Cluster:
     def __init__(self, spec: ClusterSpec, supervisor: Supervisor, progress: Progress) -> None:
         self.spec = spec
         self.workers: dict[str, WorkerHandle] = {}
-        self.folders: dict[str, Path] = {}
+        self.model_folders: dict[str, Path] = {}
         """Model folders by served name."""
         self._supervisor = supervisor
         self._progress = progress
@@ -199,26 +199,26 @@ class Cluster:
             models = list(dict.fromkeys(("tiny",) if spec.echo else spec.models))
             preparing = [tasks.create_task(self._prepare(model)) for model in models]
         self.etcd, self.s3 = (task.result() for task in starting)
-        self.folders = dict(task.result() for task in preparing)
+        self.model_folders = dict(task.result() for task in preparing)
         self._progress("starting the catalog and the router", 0.4)
         self.catalog = await self._service("catalog", self._catalog, self._catalog_settings(etcd))
         for number, ports in enumerate(self._routers):
             name = "router" if number == 0 else f"router-{number}"
             settings = {"catalog": self.catalog_target, **spec.router_settings}
             self.routers.append(
-                self._spawn_service("router", ports, settings, _http_ready, name=name, ready_within=_WORKER_READY_S)
+                self._spawn_service("router", ports, settings, _http_ready, name=name, ready_timeout_s=_WORKER_READY_S)
             )
         self._progress("starting the ingress, loading the workers", 0.5)
         for number, model in enumerate(self._worker_models()):
             self._spawn_worker(f"worker-{number}", model)
         self.ingress = self._spawn_service("ingress", self._ingress, self._ingress_settings(), _http_ready)
         for done, worker in enumerate(self.workers.values(), 1):
-            await self._supervisor.first_ready(worker.child)
+            await self._supervisor.wait_started(worker.child)
             self._progress(f"{worker.name} is warm", 0.5 + 0.4 * done / len(self.workers))
         self._progress("waiting for the API", 0.95)
         for router in self.routers:  # ready once it has tunnels to the workers
-            await self._supervisor.first_ready(router)
-        await self._supervisor.first_ready(self.ingress)
+            await self._supervisor.wait_started(router)
+        await self._supervisor.wait_started(self.ingress)
         await self._everybody_known()
         self._progress("ready", 1.0)
 
@@ -229,11 +229,11 @@ class Cluster:
                 for target in self.router_targets:
                     await self._all_heard(target)
                 while True:
-                    if set(await asyncio.to_thread(models_answered, self.base_url)) >= set(self.folders):
+                    if set(await asyncio.to_thread(models_answered, self.base_url)) >= set(self.model_folders):
                         return
                     await asyncio.sleep(0.1)
         except TimeoutError:
-            reason = f"did not list {sorted(self.folders)} with all of {sorted(self.workers)} heard in time"
+            reason = f"did not list {sorted(self.model_folders)} with all of {sorted(self.workers)} heard in time"
             raise ChildFailedError("ingress", reason, list(self.ingress.tail)) from None
 
     async def _all_heard(self, target: str) -> None:
@@ -252,7 +252,7 @@ class Cluster:
         return name, await prepare(model, self.spec.model_cache, self._progress)
 
     def _worker_models(self) -> list[str]:
-        return [name for name in self.folders for _ in range(self.spec.workers)]
+        return [name for name in self.model_folders for _ in range(self.spec.workers)]
 
     def _catalog_settings(self, etcd: EtcdServer) -> dict[str, str]:
         return {"etcd_endpoint": etcd.endpoint} | self.s3_settings()
@@ -270,7 +270,7 @@ class Cluster:
         return {
             "routers": ",".join(self.router_targets),
             "catalog": self.catalog_target,
-            "models": ",".join(f"{name}={folder}" for name, folder in self.folders.items()),
+            "models": ",".join(f"{name}={folder}" for name, folder in self.model_folders.items()),
             "tenant_secret": self.tenant_secret,
             "chat_template": ",".join(self.spec.chat_templates),
         }
@@ -286,19 +286,19 @@ class Cluster:
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             **self.s3_settings(),
-            **({"engine": "echo"} if spec.echo else {"model": str(self.folders[model]), "device": spec.device}),
+            **({"engine": "echo"} if spec.echo else {"model": str(self.model_folders[model]), "device": spec.device}),
             **({} if spec.echo else {"threads": str(threads)}),
             "gpu_memory_utilization": os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / total),
             **spec.worker_settings,
         }
-        child = self._spawn_service("worker", ports, settings, _http_ready, name=name, ready_within=_WORKER_READY_S)
+        child = self._spawn_service("worker", ports, settings, _http_ready, name=name, ready_timeout_s=_WORKER_READY_S)
         self.workers[name] = WorkerHandle(name, model, ports.target, chunk_dir, child)
 
     async def _service(
         self, service: str, ports: _ServicePorts, settings: Mapping[str, str], *, name: str | None = None
     ) -> Child:
         child = self._spawn_service(service, ports, settings, _http_ready, name=name)
-        await self._supervisor.first_ready(child)
+        await self._supervisor.wait_started(child)
         return child
 
     def _spawn_service(
@@ -309,7 +309,7 @@ class Cluster:
         ready: Callable[[int], bool],
         *,
         name: str | None = None,
-        ready_within: float = 90.0,
+        ready_timeout_s: float = 90.0,
     ) -> Child:
         common = {"listen": ports.target, "metrics_listen": f"127.0.0.1:{ports.metrics}"}
         if self.spec.otlp_endpoint:
@@ -325,16 +325,16 @@ class Cluster:
                 argv=(sys.executable, "-m", f"services.{service}"),
                 env=given | _thread_limits(settings.get("threads")),
                 probe=probe,
-                ready_within=ready_within,
+                ready_timeout_s=ready_timeout_s,
                 # A worker drains: what it alone holds is published before it goes.
-                stop_within=40.0,
+                stop_timeout_s=40.0,
                 restart=self.spec.restart,
             )
         )
 
 
 @asynccontextmanager
-async def running(
+async def run_cluster(
     spec: ClusterSpec, sink: Sink | None = None, progress: Progress | None = None
 ) -> AsyncIterator[Cluster]:
     """A ready cluster; everything it started is gone when the context ends.

@@ -133,8 +133,8 @@ class EtcdServer:
                 "--auto-compaction-retention=1h",
             ),
             # An operator's ETCD_* variables describe another etcd and would override nothing but confuse this one.
-            scrub=("ETCD_",),
+            drop_env_prefixes=("ETCD_",),
             probe=self.ready,
-            ready_within=30.0,
+            ready_timeout_s=30.0,
             restart=restart,
         )

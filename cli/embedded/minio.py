@@ -97,10 +97,10 @@ class MinioServer:
                 "MINIO_DOMAIN": "localhost",
             },
             # The user's own MINIO_* variables configure a different server.
-            scrub=("MINIO_",),
+            drop_env_prefixes=("MINIO_",),
             probe=self.ready,
-            probe_every=0.2,
-            ready_within=60.0,
+            probe_interval_s=0.2,
+            ready_timeout_s=60.0,
             restart=restart,
         )
 

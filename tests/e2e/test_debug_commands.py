@@ -9,12 +9,13 @@ import re
 import sys
 from pathlib import Path
 
-from cli.embedded.binaries import GRPCURL, ensure
 from prove.debug_commands import DOCUMENT, commands
+
+from cli.embedded.binaries import GRPCURL, ensure
 from tests.e2e.test_decisions import listed
-from tests.support.cluster import Stage
+from tests.support.deployment import Deployment
 from tests.support.paths import REPO_ROOT
-from tests.support.processes import finished, started
+from tests.support.processes import run_command, start_process
 
 TIMEOUT_S = 60.0
 EXPECTED = {
@@ -43,16 +44,16 @@ async def run(command: str, env: dict[str, str]) -> str:
     """Return a shell command's output, or the first message if the command is an endless watch."""
     argv = ["bash", "-eu", "-o", "pipefail", "-c", command]
     if "/Watch" in command:
-        async with started(argv, env=env, cwd=REPO_ROOT, loud=True) as process, asyncio.timeout(TIMEOUT_S):
+        async with start_process(argv, env=env, cwd=REPO_ROOT, show_stderr=True) as process, asyncio.timeout(TIMEOUT_S):
             assert process.stdout is not None
             return (await process.stdout.readuntil(b"\n}")).decode()
-    result = await finished(argv, TIMEOUT_S, env=env, cwd=REPO_ROOT)
+    result = await run_command(argv, TIMEOUT_S, env=env, cwd=REPO_ROOT)
     assert result.code == 0, f"{command}\n{result.output}"
     return result.stdout
 
 
-async def test_every_command_gives_the_documented_answer(stage: Stage) -> None:
-    page, cluster = DOCUMENT.read_text(encoding="utf-8"), stage.cluster
+async def test_every_command_gives_the_documented_answer(deployment: Deployment) -> None:
+    page, cluster = DOCUMENT.read_text(encoding="utf-8"), deployment.cluster
     folders = Path(sys.executable).parent, (await ensure(GRPCURL)).parent, *os.get_exec_path()
     env = os.environ | {
         "PATH": os.pathsep.join(map(str, folders)),
@@ -61,7 +62,7 @@ async def test_every_command_gives_the_documented_answer(stage: Stage) -> None:
         "CATALOG": cluster.catalog_target,
         "WORKER": cluster.workers["worker-0"].target,
         "INGRESS": cluster.base_url.removeprefix("http://").removesuffix("/v1"),
-        "MODEL": stage.model,
+        "MODEL": deployment.model,
         "STATE": str(cluster.spec.state),
         # Longer than one chunk, so that Lookup has something to find.
         "TEXT": "Tell me about the sea. " * 50,
@@ -73,9 +74,9 @@ async def test_every_command_gives_the_documented_answer(stage: Stage) -> None:
         else:
             calls.append(command)
 
-    answer = await stage.talker.complete(json.loads(env["TOKENS"]), 8)
-    await stage.facts.durable(answer.processed)
-    await listed(stage, answer.served.request_id)
+    answer = await deployment.api.complete(json.loads(env["TOKENS"]), 8)
+    await deployment.admin.wait_until_durable(answer.processed)
+    await listed(deployment, answer.served.request_id)
     env |= {"SEGUE_ROUTER": cluster.router_target, "SEGUE_CATALOG": cluster.catalog_target}
     inline = [f"{command} --once" for command in re.findall(r"`(segue top[^`]*)`", page)]
     inline += [f"{command} {answer.served.request_id}" for command in re.findall(r"`(segue decisions[^`]*) ID`", page)]

@@ -6,23 +6,24 @@ import asyncio
 import signal
 from collections import Counter
 
-from cli.embedded.ports import free_ports
-from libs.contracts.segue.v1 import pool_pb2
 from prove.router_pool import router_of, shown, until
 from tests.e2e.chats import complete, prompt
+
+from cli.embedded.ports import free_ports
+from libs.contracts.segue.v1 import pool_pb2
 from tests.services.worker.conftest import Process
-from tests.support.cluster import Stage, staged
+from tests.support.deployment import Deployment, deploy
 
 STREAMS, TOKENS = 6, 300
 OTHER = "six"
 
 
-def over_ipv6(stage: Stage) -> Process:
+def over_ipv6(deployment: Deployment) -> Process:
     listen, metrics = free_ports(2)
     return Process(
         "worker",
         {
-            "worker_id": OTHER, "served_model_name": stage.model, "engine": "echo", "catalog": stage.cluster.catalog_target,
+            "worker_id": OTHER, "served_model_name": deployment.model, "engine": "echo", "catalog": deployment.cluster.catalog_target,
             "listen": f"[::1]:{listen}", "metrics_listen": f"127.0.0.1:{metrics}",
         },
     )  # fmt: skip
@@ -39,14 +40,14 @@ def whole(pool: pool_pb2.PoolStatus) -> bool:
 
 
 async def test_a_family_lost_is_missing_in_its_cell_and_refilled_and_no_stream_is_altered() -> None:
-    async with staged("tiny", echo=True, workers=1) as stage, router_of(stage) as router:
-        six = over_ipv6(stage)
+    async with deploy("tiny", echo=True, workers=1) as deployment, router_of(deployment) as router:
+        six = over_ipv6(deployment)
         try:
             await six.start().until_ready()
             await until(router, whole)
             (cell,) = (await shown(router)).cells
             prompts = [prompt(100 + n, seed=n) for n in range(STREAMS)]
-            alone = [await complete(stage, ids, TOKENS) for ids in prompts]
+            alone = [await complete(deployment, ids, TOKENS) for ids in prompts]
             begun = 0
 
             async def kill(pieces: int) -> None:
@@ -55,7 +56,7 @@ async def test_a_family_lost_is_missing_in_its_cell_and_refilled_and_no_stream_i
                 if pieces == 8 and begun == STREAMS:
                     six.kill(signal.SIGKILL)
 
-            together = await asyncio.gather(*(complete(stage, ids, TOKENS, None, kill) for ids in prompts))
+            together = await asyncio.gather(*(complete(deployment, ids, TOKENS, None, kill) for ids in prompts))
             for before, after in zip(alone, together, strict=True):
                 assert after.served.token_ids == before.served.token_ids
             moved = [answer for answer in together if OTHER in answer.served.workers]
@@ -66,7 +67,7 @@ async def test_a_family_lost_is_missing_in_its_cell_and_refilled_and_no_stream_i
             assert pool.readiness == "ready" and not pool.missing_cells
             await six.start().until_ready()
             await until(router, whole)
-            assert (await complete(stage, prompts[0], TOKENS)).served.token_ids == alone[0].served.token_ids
+            assert (await complete(deployment, prompts[0], TOKENS)).served.token_ids == alone[0].served.token_ids
             # Who leaves in order is not missed.
             six.kill(signal.SIGTERM)
             await until(router, lambda pool: {one.worker for one in pool.endpoints} == {"worker-0"})

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import httpx
 import pytest
-
 from tests.e2e.chats import complete, prompt
-from tests.support.cluster import Stage
+
+from tests.support.deployment import Deployment
 
 ABBREVIATED_UNIT = r"s|ms|us|ns|sec|b|kb|mb|gb|tb|pb|m|h|d"
 DERIVED_UNIT = r"(nano|micro|milli|kilo|kibi|mega|mebi|giga|gibi)(seconds|bytes)|minutes|hours|days|weeks|bits"
@@ -33,9 +33,9 @@ def test_bad_gauge_names_are_detected(name: str) -> None:
     assert len(list(violations(name, "gauge"))) == 1
 
 
-async def test_every_service_follows_the_naming_rules(stage: Stage) -> None:
-    await complete(stage, prompt(20, seed=1), 2)  # some metrics appear with the first request
-    urls = stage.cluster.metrics_urls | {"worker": next(iter(stage.cluster.workers.values())).metrics_url}
+async def test_every_service_follows_the_naming_rules(deployment: Deployment) -> None:
+    await complete(deployment, prompt(20, seed=1), 2)  # some metrics appear with the first request
+    urls = deployment.cluster.metrics_urls | {"worker": next(iter(deployment.cluster.workers.values())).metrics_url}
     kinds: dict[str, str] = {}
     async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
         for url in urls.values():

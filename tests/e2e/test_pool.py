@@ -8,13 +8,13 @@ import sys
 from typing import Any
 
 import pytest
-
-from cli.demo.talk import Answer
-from libs.contracts.segue.v1 import router_pb2
 from prove.router_pool import WITHIN_S, router_of, shown, until
 from tests.e2e.chats import SAMPLED, Body, case, complete, prompt
 from tests.e2e.oracle import Oracle
-from tests.support.cluster import Stage
+
+from cli.demo.api_client import Answer
+from libs.contracts.segue.v1 import router_pb2
+from tests.support.deployment import Deployment
 from tests.support.paths import REPO_ROOT
 
 HOWS: tuple[Body | None, ...] = (None, SAMPLED, None, SAMPLED)
@@ -22,10 +22,10 @@ TOKENS = 400
 """Of each stream: long enough to be still running when something is done in its midst."""
 
 
-async def disturbed(stage: Stage, act: Any, seed: int) -> list[tuple[Answer, Answer]]:
+async def disturbed(deployment: Deployment, act: Any, seed: int) -> list[tuple[Answer, Answer]]:
     """(undisturbed, disturbed) of several streams; `act` runs once, in mid-stream of all."""
     prompts = [prompt(200 + 60 * n, seed=seed + n) for n in range(len(HOWS))]
-    alone = [await complete(stage, ids, TOKENS, how) for ids, how in zip(prompts, HOWS, strict=True)]
+    alone = [await complete(deployment, ids, TOKENS, how) for ids, how in zip(prompts, HOWS, strict=True)]
     begun = 0
     everybody = asyncio.Event()
 
@@ -41,7 +41,7 @@ async def disturbed(stage: Stage, act: Any, seed: int) -> list[tuple[Answer, Ans
         return on_pieces
 
     together = await asyncio.gather(
-        *(complete(stage, ids, TOKENS, how, watcher()) for ids, how in zip(prompts, HOWS, strict=True))
+        *(complete(deployment, ids, TOKENS, how, watcher()) for ids, how in zip(prompts, HOWS, strict=True))
     )
     assert everybody.is_set()
     return list(zip(alone, together, strict=True))
@@ -55,8 +55,8 @@ async def all_exact(oracle: Oracle, pairs: list[tuple[Answer, Answer]]) -> None:
 
 
 @pytest.mark.parametrize("close", [False, True])
-async def test_a_swap_under_load_alters_no_stream(stage: Stage, oracle: Oracle, close: bool) -> None:
-    async with router_of(stage) as router:
+async def test_a_swap_under_load_alters_no_stream(deployment: Deployment, oracle: Oracle, close: bool) -> None:
+    async with router_of(deployment) as router:
         await router.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs={"close_covered": str(close)}), timeout=30)
         first = await shown(router)
         before = first.generation
@@ -65,7 +65,7 @@ async def test_a_swap_under_load_alters_no_stream(stage: Stage, oracle: Oracle, 
             await router.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=30)
             await until(router, lambda pool: pool.generation > before)
 
-        pairs = await disturbed(stage, swap, seed=5_000 + 100 * close)
+        pairs = await disturbed(deployment, swap, seed=5_000 + 100 * close)
         await router.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs={"close_covered": "false"}), timeout=30)
         retired = (await shown(router)).counters.route_ends["retired"] - first.counters.route_ends["retired"]
     await all_exact(oracle, pairs)
@@ -74,27 +74,27 @@ async def test_a_swap_under_load_alters_no_stream(stage: Stage, oracle: Oracle, 
 
 
 async def test_a_worker_drained_at_the_router_finishes_what_it_runs_and_gets_nothing_new(
-    stage: Stage, oracle: Oracle
+    deployment: Deployment, oracle: Oracle
 ) -> None:
-    name = sorted(stage.cluster.workers)[0]
-    async with router_of(stage) as router:
+    name = sorted(deployment.cluster.workers)[0]
+    async with router_of(deployment) as router:
 
         async def drain() -> None:
             await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name), timeout=30)
 
         before = (await shown(router)).counters.route_ends["retired"]
-        pairs = await disturbed(stage, drain, seed=6_000)
+        pairs = await disturbed(deployment, drain, seed=6_000)
         assert (await shown(router)).counters.route_ends["retired"] == before
-        late = await asyncio.gather(*(complete(stage, prompt(60, seed=6_100 + n), 8) for n in range(6)))
+        late = await asyncio.gather(*(complete(deployment, prompt(60, seed=6_100 + n), 8) for n in range(6)))
         assert name not in {answer.served.worker for answer in late}
         await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name, resume=True), timeout=30)
         await until(router, lambda pool: all(one.active for one in pool.endpoints))
     await all_exact(oracle, pairs)
 
 
-async def top(stage: Stage, *arguments: str) -> tuple[int, str, str]:
+async def top(deployment: Deployment, *arguments: str) -> tuple[int, str, str]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "top", "--router", stage.cluster.router_target, *arguments, cwd=REPO_ROOT,
+        sys.executable, "-m", "cli", "top", "--router", deployment.cluster.router_target, *arguments, cwd=REPO_ROOT,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     async with asyncio.timeout(WITHIN_S):
@@ -102,14 +102,14 @@ async def top(stage: Stage, *arguments: str) -> tuple[int, str, str]:
     return process.returncode or 0, out.decode(), err.decode()
 
 
-async def test_top_shows_the_tunnels(stage: Stage) -> None:
-    code, text, _ = await top(stage, "--json")
+async def test_top_shows_the_tunnels(deployment: Deployment) -> None:
+    code, text, _ = await top(deployment, "--json")
     found = json.loads(text)
     assert code == 0 and found["readiness"] == "ready"
-    assert {one["worker"] for one in found["endpoints"]} == set(stage.cluster.workers)
-    code, text, _ = await top(stage, "--once")
+    assert {one["worker"] for one in found["endpoints"]} == set(deployment.cluster.workers)
+    code, text, _ = await top(deployment, "--once")
     assert code == 0 and "generation" in text
-    for name in stage.cluster.workers:
+    for name in deployment.cluster.workers:
         assert name in text
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "cli", "top", "--router", "127.0.0.1:1", "--once", cwd=REPO_ROOT,

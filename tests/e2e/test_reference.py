@@ -5,12 +5,13 @@ from __future__ import annotations
 from cli.demo.exact import Case, all_exact
 from tests.e2e.chats import SAMPLED, complete, prompt
 from tests.e2e.oracle import Oracle
-from tests.support.cluster import Stage
+
+from tests.support.deployment import Deployment
 
 
-async def test_one_changed_token_is_caught(stage: Stage, oracle: Oracle) -> None:
+async def test_one_changed_token_is_caught(deployment: Deployment, oracle: Oracle) -> None:
     ids = prompt(200, seed=61)
-    greedy, drawn = await complete(stage, ids, 40), await complete(stage, ids, 40, SAMPLED)
+    greedy, drawn = await complete(deployment, ids, 40), await complete(deployment, ids, 40, SAMPLED)
     good, sampled = greedy.served.token_ids, drawn.served.token_ids
 
     def changed(tokens: list[int], at: int) -> list[int]:

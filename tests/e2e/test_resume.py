@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from cli.demo.facts import describe
-from cli.demo.scenario import demo_text
-from cli.demo.talk import Answer
 from tests.e2e.chats import SAMPLED, Body, case, complete, prompt, worker_of
 from tests.e2e.oracle import Oracle
-from tests.support.cluster import Stage
+
+from cli.demo.admin_client import describe
+from cli.demo.api_client import Answer
+from cli.demo.scenario import demo_text
+from tests.support.deployment import Deployment
 
 PAGE_TOKENS = 16
 HISTORY = 2_064
@@ -22,10 +23,10 @@ STREAMS: dict[str, Body | None] = {
 }
 
 
-async def test_streams_go_on_at_another_worker_with_the_same_tokens(stage: Stage, oracle: Oracle) -> None:
+async def test_streams_go_on_at_another_worker_with_the_same_tokens(deployment: Deployment, oracle: Oracle) -> None:
     """Several at once, of all kinds: both the worker's loss and the resumption meet lanes that are busy."""
     prompts = {name: prompt(300 + 40 * n, seed=n) for n, name in enumerate(STREAMS)}
-    undisturbed = {name: await complete(stage, prompts[name], 240, how) for name, how in STREAMS.items()}
+    undisturbed = {name: await complete(deployment, prompts[name], 240, how) for name, how in STREAMS.items()}
     killing = False
 
     async def kill_the_busiest(pieces: int) -> None:
@@ -33,12 +34,12 @@ async def test_streams_go_on_at_another_worker_with_the_same_tokens(stage: Stage
         if pieces < 24 or killing:
             return
         killing = True
-        busy = {name: len((await describe(one.target)).assignments) for name, one in stage.cluster.workers.items()}
-        stage.cluster.workers[max(busy, key=busy.__getitem__)].child.kill()
+        busy = {name: len((await describe(one.target)).assignments) for name, one in deployment.cluster.workers.items()}
+        deployment.cluster.workers[max(busy, key=busy.__getitem__)].child.kill()
 
     async with asyncio.TaskGroup() as group:
         tasks = {
-            name: group.create_task(complete(stage, prompts[name], 240, how, kill_the_busiest))
+            name: group.create_task(complete(deployment, prompts[name], 240, how, kill_the_busiest))
             for name, how in STREAMS.items()
         }
     answers = {name: task.result() for name, task in tasks.items()}
@@ -58,7 +59,7 @@ async def test_streams_go_on_at_another_worker_with_the_same_tokens(stage: Stage
 
 
 async def test_a_chat_goes_on_from_the_object_store_and_from_the_disk_of_a_worker_that_returned(
-    fresh: Stage, oracle: Oracle
+    fresh: Deployment, oracle: Oracle
 ) -> None:
     first = await complete(fresh, prompt(HISTORY - 31, seed=77), 32)
     assert len(first.processed) == HISTORY
@@ -90,9 +91,9 @@ async def test_a_chat_goes_on_from_the_object_store_and_from_the_disk_of_a_worke
     assert not await oracle.inexact([case(str(n), answer) for n, answer in enumerate((first, second, third, again))])
 
 
-async def _next_turn(stage: Stage, before: Answer, seed: int, new: int = 19) -> Answer:
+async def _next_turn(deployment: Deployment, before: Answer, seed: int, new: int = 19) -> Answer:
     said = before.served.prompt_token_ids + before.served.token_ids
-    return await complete(stage, said + prompt(new + 1, seed)[1:], 24)
+    return await complete(deployment, said + prompt(new + 1, seed)[1:], 24)
 
 
 def _restored(before: Answer, after: Answer, tiers: set[str]) -> None:
@@ -105,26 +106,26 @@ def _restored(before: Answer, after: Answer, tiers: set[str]) -> None:
     assert all(share.bytes > 0 for share in served.restored_by_tier.values())
 
 
-async def test_a_next_turn_that_comes_at_once_lands_where_the_state_is(stage: Stage) -> None:
+async def test_a_next_turn_that_comes_at_once_lands_where_the_state_is(deployment: Deployment) -> None:
     """Agents do not pause between turns: the router must know what it has just been told of."""
     missed = []
     for seed in range(8):
-        first = await complete(stage, prompt(600, seed=3_000 + seed), 8)
-        second = await _next_turn(stage, first, seed)
+        first = await complete(deployment, prompt(600, seed=3_000 + seed), 8)
+        second = await _next_turn(deployment, first, seed)
         new = second.served.prompt_tokens - len(first.processed)
         if second.served.computed_tokens > new + PAGE_TOKENS:
             missed.append((seed, first.served.worker, second.served.worker, second.served.computed_tokens))
     assert not missed, missed
 
 
-async def test_the_next_turn_of_a_chat_is_resident_and_exact(stage: Stage, oracle: Oracle) -> None:
+async def test_the_next_turn_of_a_chat_is_resident_and_exact(deployment: Deployment, oracle: Oracle) -> None:
     """Through the chat template and the turn memo: the ids that were generated are what the next prompt holds."""
     words = " ".join(demo_text().split()[:300])
     messages = [{"role": "user", "content": words}]
-    first = await stage.talker.chat(messages, 24)
-    await stage.facts.durable(first.processed)
+    first = await deployment.api.chat(messages, 24)
+    await deployment.admin.wait_until_durable(first.processed)
     messages += [{"role": "assistant", "content": first.text}, {"role": "user", "content": "And then?"}]
-    second = await stage.talker.chat(messages, 24)
+    second = await deployment.api.chat(messages, 24)
     whole = first.served.prompt_token_ids + first.served.token_ids
     spliced = second.served.prompt_token_ids[: len(whole)] == whole
     # A model of random weights may end its answer with white space, which the template trims: a miss, never a mistake.

@@ -17,7 +17,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.processes import alive, descendants, finished, started
+from tests.support.processes import alive, descendants, run_command, start_process
 
 READY_WITHIN_S = 60.0
 SERVICES = ("catalog", "router", "ingress", "worker")
@@ -45,7 +45,7 @@ class Up:
 
 @asynccontextmanager
 async def up(state: Path, *flags: str) -> AsyncIterator[Up]:
-    async with started(up_argv(state, *flags)) as process:
+    async with start_process(up_argv(state, *flags)) as process:
         assert process.stdout is not None and process.stderr is not None
         said: list[str] = []
         tasks = [asyncio.create_task(_collect(stream, said)) for stream in (process.stdout, process.stderr)]
@@ -69,7 +69,7 @@ async def test_up_from_its_ready_line_to_ctrl_c(tmp_path: Path) -> None:
     state = tmp_path / "state"
     async with up(state, "--port", "0") as cluster, httpx.AsyncClient() as http:
         # What is printed works at once, as it stands.
-        chat = await finished(["bash", "-c", cluster.curl.replace("curl", "curl -sS", 1)], 20)
+        chat = await run_command(["bash", "-c", cluster.curl.replace("curl", "curl -sS", 1)], 20)
         answer = json.loads(chat.stdout)
         assert chat.code == 0 and answer["choices"][0]["message"]["content"], chat.output
         listed = (await http.get(cluster.base_url + "/models")).json()["data"]
@@ -77,10 +77,10 @@ async def test_up_from_its_ready_line_to_ctrl_c(tmp_path: Path) -> None:
         for service in SERVICES:
             assert len(cluster.child(service)) == (2 if service == "worker" else 1), cluster.children()
 
-        second = await finished(up_argv(state, "--port", "0"), 20)
+        second = await run_command(up_argv(state, "--port", "0"), 20)
         assert second.code == 1 and str(state) in second.stderr and "--state" in second.stderr
         port = cluster.base_url.rpartition(":")[2].removesuffix("/v1")
-        third = await finished(up_argv(tmp_path / "another", "--port", port), 20)
+        third = await run_command(up_argv(tmp_path / "another", "--port", port), 20)
         assert third.code == 1 and f"port {port} is in use" in third.stderr and "--port" in third.stderr
 
         killed = cluster.child("worker")[0]
@@ -119,7 +119,7 @@ async def test_start_is_quiet_and_commands_find_the_cluster(tmp_path: Path, monk
 
         turns = ["Tell me about the sea. " * 10, "And the sky?", "too long " * 50_000, "Go on.", "/new", "Hello."]
         (tmp_path / "turns").write_text("\n".join(turns))
-        chat = await finished(["bash", "-c", '"$@" chat --max-tokens 8 < turns', "-", *segue], 60)
+        chat = await run_command(["bash", "-c", '"$@" chat --max-tokens 8 < turns', "-", *segue], 60)
         status = re.findall(r"\[worker-\d · tier \w+ · (\d+) cached, (\d+) computed · TTFT \d+ ms\]", chat.stderr)
         assert chat.code == 0 and chat.stdout.strip() and len(status) == 4, chat.output
         first, second, after_failure, after_reset = (int(cached) + int(computed) for cached, computed in status)
@@ -127,7 +127,7 @@ async def test_start_is_quiet_and_commands_find_the_cluster(tmp_path: Path, monk
         assert chat.stderr.count("[failed: ") == 1
 
         for command in (["top", "--once"], ["cache", "verify"], ["decisions", "list"]):
-            result = await finished([*segue, *command], 60)
+            result = await run_command([*segue, *command], 60)
             assert result.code == 0, result.output
 
 
@@ -140,7 +140,7 @@ async def _answers(http: httpx.AsyncClient, base_url: str) -> bool:
 
 
 async def test_ctrl_c_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
-    async with started(up_argv(tmp_path / "state", "--port", "0")) as process:
+    async with start_process(up_argv(tmp_path / "state", "--port", "0")) as process:
         began, below = time.monotonic(), {}
         while not any("services." in command for command in below.values()):
             assert process.returncode is None and time.monotonic() - began < 30
@@ -155,7 +155,7 @@ async def test_ctrl_c_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> N
 
 async def test_a_demo_without_a_model_takes_seconds(tmp_path: Path) -> None:
     """That it passes, and in time, is the slice of the claim 2-demo; here, that its exit code tells failure apart."""
-    broken = await finished(
+    broken = await run_command(
         [sys.executable, "-m", "cli", "demo", "--model", str(tmp_path / "none"), "--report", str(tmp_path)], 30
     )
     assert broken.code == 1 and "no such file or folder" in " ".join(broken.stderr.split())

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from tests.support.paths import REPO_ROOT
 
 
-def printed(code: str, hash_seeds: Sequence[str], within_s: float = 100.0) -> set[str]:
+def outputs_with_hash_seeds(code: str, hash_seeds: Sequence[str], within_s: float = 100.0) -> set[str]:
     """The different outputs of `python -c CODE`, stripped. Raises AssertionError with what it said where it fails."""
     said = set()
     for hash_seed in hash_seeds:

@@ -1,11 +1,10 @@
-"""Commands run by claims: with a deadline, in a process group of their own, and never left behind."""
+"""Run commands with a deadline and without leaving processes behind, and inspect processes through Linux's /proc."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
-import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -13,71 +12,64 @@ from pathlib import Path
 
 
 @dataclass(frozen=True)
-class Finished:
-    """How a command ended. `output`: stdout, then stderr."""
+class CommandResult:
+    """The exit code and output of a finished command."""
 
     code: int
     stdout: str
     stderr: str
-    seconds: float
 
     @property
     def output(self) -> str:
         return self.stdout + self.stderr
 
-    @property
-    def last_line(self) -> str:
-        """Of what it said: where a program that cannot start says why."""
-        lines = [line for line in self.output.splitlines() if line.strip()]
-        return lines[-1] if lines else ""
 
-
-class TooLongError(RuntimeError):
-    """A command did not end in time; it was killed."""
-
-
-async def finished(
+async def run_command(
     argv: Sequence[str],
-    within: float,
+    timeout_s: float,
     *,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
-    loud: bool = False,
-) -> Finished:
-    """Runs a command to its end. `env` replaces the whole environment; with `loud` what it says on stderr goes to this
-    process's and is not kept. Raises TooLongError.
+    show_stderr: bool = False,
+) -> CommandResult:
+    """Run a command to completion. `start_process` explains the options.
+
+    Raises:
+        TimeoutError: If the command ran longer than `timeout_s` and was killed.
     """
-    began = time.monotonic()
-    async with started(argv, env=env, cwd=cwd, loud=loud) as process:
+    async with start_process(argv, env=env, cwd=cwd, show_stderr=show_stderr) as process:
         try:
-            async with asyncio.timeout(within):
-                out, err = await process.communicate()
+            stdout, stderr = await asyncio.wait_for(process.communicate(), timeout_s)
         except TimeoutError:
-            raise TooLongError(f"{' '.join(argv)[:200]}: not ended within {within:g} s") from None
+            raise TimeoutError(f"`{' '.join(argv)[:200]}` did not finish within {timeout_s:g} s") from None
     assert process.returncode is not None
-    seconds = time.monotonic() - began
-    return Finished(process.returncode, out.decode(errors="replace"), (err or b"").decode(errors="replace"), seconds)
+    return CommandResult(process.returncode, stdout.decode(errors="replace"), (stderr or b"").decode(errors="replace"))
 
 
 @asynccontextmanager
-async def started(
+async def start_process(
     argv: Sequence[str],
     *,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
-    talk: bool = False,
-    loud: bool = False,
+    pipe_stdin: bool = False,
+    show_stderr: bool = False,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A running command; its whole process group is killed at the end if it still runs. With `talk` it has a stdin, and
-    what it says on stderr is not kept; with `loud` that goes to this process's stderr.
+    """Start a command in its own process group, and kill the group if it is still running when the context ends.
+
+    Args:
+        argv: The command. Its standard output is a pipe.
+        env: Replaces the whole environment.
+        cwd: The working directory.
+        pipe_stdin: Connect a pipe to standard input instead of /dev/null.
+        show_stderr: Pass standard error through instead of connecting a pipe.
     """
-    errors = asyncio.subprocess.DEVNULL if talk else asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *argv,
-        stdin=asyncio.subprocess.PIPE if talk else asyncio.subprocess.DEVNULL,
+        stdin=asyncio.subprocess.PIPE if pipe_stdin else asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
-        stderr=None if loud else errors,
-        env=None if env is None else dict(env),
+        stderr=None if show_stderr else asyncio.subprocess.PIPE,
+        env=env,
         cwd=cwd,
         start_new_session=True,
         limit=1 << 20,
@@ -92,31 +84,31 @@ async def started(
 
 
 def descendants(pid: int) -> dict[int, str]:
-    """Living processes below `pid`, by id, with their command lines. Linux only."""
+    """Return the command lines of all running descendants of a process, by process id."""
     parents: dict[int, int] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with suppress(OSError):
-                stat = (entry / "stat").read_text()
-                state, parent = stat.rpartition(")")[2].split()[:2]
+                state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
                 if state != "Z":
                     parents[int(entry.name)] = int(parent)
-    below, found = {pid}, {}
-    while news := {child for child, parent in parents.items() if parent in below} - below:
-        below |= news
-    for child in below - {pid}:
+    tree = {pid}
+    while children := {child for child, parent in parents.items() if parent in tree} - tree:
+        tree |= children
+    commands = {}
+    for child in tree - {pid}:
         with suppress(OSError):
-            found[child] = (Path("/proc") / str(child) / "cmdline").read_bytes().replace(b"\0", b" ").decode().strip()
-    return found
+            commands[child] = Path(f"/proc/{child}/cmdline").read_text().replace("\0", " ").strip()
+    return commands
 
 
 def resident_bytes(pid: int | None) -> int:
-    """Memory of a process that is in RAM. Linux only; raises FileNotFoundError where there is none."""
+    """Return the resident set size of a running process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def alive(pid: int) -> bool:
-    """Whether a process with this id runs (a zombie does not)."""
+    """Return whether the process exists and is not a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

@@ -12,7 +12,7 @@ from tokenizers import Tokenizer
 _SENTENCE = re.compile(r"(?<=[.!?])\s+")
 
 
-class Prose:
+class PromptGenerator:
     """A seeded source of prompts, as token ids of one model."""
 
     def __init__(self, folder: Path, seed: int) -> None:

@@ -40,7 +40,7 @@ class NotCompletedError(RuntimeError):
     """The terminal delivery was another one than completion."""
 
 
-def wanted(
+def generate_request(
     model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1, deadline_ms: int = 0
 ) -> router_pb2.GenerateRequest:
     """One greedy request with an id of its own. deadline_ms 0 = the router's default."""
@@ -55,7 +55,7 @@ async def generate(
     router: router_pb2_grpc.RouterStub, model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1
 ) -> Answer:
     """One request, greedy. Raises NotCompletedError, grpc.aio.AioRpcError."""
-    asked = wanted(model, tenant, tokens, new)
+    asked = generate_request(model, tenant, tokens, new)
     began = time.perf_counter()
     ttft, found, fingerprint = 0.0, list[int](), ""
     async for delivery in router.Generate(asked, timeout=_CALL_S):

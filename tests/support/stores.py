@@ -15,7 +15,7 @@ from cli.embedded.children import ChildSpec, Supervisor
 from cli.embedded.etcd import EtcdServer
 from cli.embedded.minio import MinioServer
 from cli.embedded.ports import free_ports
-from tests.support.cluster import Stage
+from tests.support.deployment import Deployment
 
 _READY_S = 300.0
 
@@ -45,12 +45,12 @@ def s3_settings(server: MinioServer) -> dict[str, str]:
 
 
 @asynccontextmanager
-async def stores(stage: Stage | None, scratch: Path) -> AsyncIterator[Stores]:
-    """A catalog that no router watches, on the stage's etcd and bucket, or on stores of its own under `scratch`."""
+async def stores(deployment: Deployment | None, scratch: Path) -> AsyncIterator[Stores]:
+    """A catalog that no router watches, on the deployment's etcd and bucket, or on stores of its own under `scratch`."""
     async with Supervisor() as supervisor:
-        if stage is not None:
-            etcd = stage.cluster.catalog.spec.env["SEGUE_CATALOG_ETCD_ENDPOINT"]
-            server = stage.cluster.s3_server
+        if deployment is not None:
+            etcd = deployment.cluster.catalog.spec.env["SEGUE_CATALOG_ETCD_ENDPOINT"]
+            server = deployment.cluster.s3_server
         else:
             own = EtcdServer.in_dir(scratch / "etcd")
             server = MinioServer.in_dir(scratch / "s3")
@@ -79,11 +79,11 @@ def service(kind: str, settings: Mapping[str, str], *, name: str = "", threads: 
         name=name or kind,
         argv=(sys.executable, "-m", f"services.{kind}"),
         env=env | {"OMP_NUM_THREADS": str(threads), "TOKENIZERS_PARALLELISM": "false"},
-        scrub=("SEGUE_",),
+        drop_env_prefixes=("SEGUE_",),
         probe=probe,
-        ready_within=_READY_S,
+        ready_timeout_s=_READY_S,
         # A worker drains: what it alone holds is published before it goes.
-        stop_within=40.0,
+        stop_timeout_s=40.0,
         restart=False,
     )
     return listen, spec

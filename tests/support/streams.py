@@ -1,4 +1,4 @@
-"""A streamed completion as the bytes of its events tell it: everything that must be there once is counted."""
+"""Record a streamed completion, including errors and repeated events, so that a test can check the protocol."""
 
 from __future__ import annotations
 
@@ -7,105 +7,94 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import httpx
-
-_WITHIN_S = 240.0
-
-Piece = Callable[[str, int], Awaitable[None]]
-"""Awaited after each piece of text, with the request's id and how many have come."""
+from tests.support.deployment import Deployment
 
 
 @dataclass
-class Seen:
-    """One stream. `errors`: messages of error events, or of an answer that is no stream."""
+class RecordedStream:
+    """Everything that a client received for one request.
 
-    status: int = 0
-    request_id: str = ""
+    Attributes:
+        deltas: Number of non-empty text deltas.
+        done_markers: Number of `[DONE]` events.
+        errors: Messages of error events, or the body of an error response.
+        served: The response's `segue` object (docs/api.md).
+    """
+
+    prompt: Sequence[int]
+    status: int
+    request_id: str
     text: str = ""
-    pieces: int = 0
+    deltas: int = 0
     finish_reasons: list[str] = field(default_factory=list)
     usages: list[dict[str, Any]] = field(default_factory=list)
-    ends: int = 0
-    """End marks."""
+    done_markers: int = 0
     errors: list[str] = field(default_factory=list)
     served: dict[str, Any] = field(default_factory=dict)
-    """The `segue` object."""
 
     @property
     def tokens(self) -> list[int]:
         return list(self.served.get("token_ids", ()))
 
-    @property
-    def attempts(self) -> int:
-        return int(self.served.get("attempts", 0))
-
-    @property
-    def routers(self) -> int:
-        return int(self.served.get("routers", 0))
-
-    def faults(self, prompt: Sequence[int]) -> list[str]:
-        """What is not as a client may count on it: one end of each kind, and a usage that adds up."""
-        wrong = [f"said {error}" for error in self.errors]
-        if self.status != 200 or self.ends != 1:
-            wrong.append(f"HTTP {self.status}, {self.ends} end marks")
-        if len(self.finish_reasons) != 1:
-            wrong.append(f"finish reasons {self.finish_reasons}")
-        if len(self.usages) != 1:
-            return [*wrong, f"{len(self.usages)} usages"]
-        usage, read = self.usages[0], self.served
-        wanted = {
-            "prompt_tokens": len(prompt), "completion_tokens": len(self.tokens),
-            "total_tokens": len(prompt) + len(self.tokens),
-        }  # fmt: skip
-        wrong += [f"{name} {usage[name]}, not {value}" for name, value in wanted.items() if usage[name] != value]
-        if read["cached_tokens"] + read["computed_tokens"] != len(prompt):
-            wrong.append(f"{read['cached_tokens']} cached and {read['computed_tokens']} computed of {len(prompt)}")
-        return wrong
+    def assert_complete(self) -> None:
+        """Assert that the stream ended exactly once, without an error, and that its usage adds up."""
+        assert (self.status, self.errors) == (200, [])
+        assert self.done_markers == len(self.finish_reasons) == len(self.usages) == 1
+        (usage,) = self.usages
+        assert usage["prompt_tokens"] == len(self.prompt)
+        assert usage["completion_tokens"] == len(self.tokens)
+        assert usage["total_tokens"] == len(self.prompt) + len(self.tokens)
+        assert self.served["cached_tokens"] + self.served["computed_tokens"] == len(self.prompt)
 
 
-async def stream(
-    http: httpx.AsyncClient, base_url: str, model: str, ids: Sequence[int], body: Mapping[str, object],
-    piece: Piece | None = None,
-) -> Seen:  # fmt: skip
-    """A completion of token ids, read to its end. `body`: what else is asked for."""
-    asked = {
-        "model": model, "prompt": list(ids), "temperature": 0, "stream": True,
-        "stream_options": {"include_usage": True}, **body,
-    }  # fmt: skip
-    seen = Seen()
-    headers = {"x-segue-token-ids": "1"}
-    async with http.stream("POST", base_url + "/completions", json=asked, headers=headers, timeout=_WITHIN_S) as reply:
-        seen.status, seen.request_id = reply.status_code, reply.headers.get("x-request-id", "")
-        if reply.status_code != 200:
-            seen.errors.append(_message(await reply.aread()))
-            return seen
-        async for line in reply.aiter_lines():
+StreamCallback = Callable[[RecordedStream], Awaitable[None]]
+
+
+async def record_stream(
+    deployment: Deployment, prompt: Sequence[int], fields: Mapping[str, object], on_delta: StreamCallback | None = None
+) -> RecordedStream:
+    """Stream a completion to its end.
+
+    Args:
+        deployment: The cluster to call.
+        prompt: Token ids.
+        fields: Further request fields, such as `max_tokens`. Decoding is greedy by default.
+        on_delta: Awaited after each text delta, with the recording so far.
+    """
+    body = {
+        "model": deployment.model,
+        "prompt": list(prompt),
+        "temperature": 0,
+        "stream": True,
+        "stream_options": {"include_usage": True},
+        **fields,
+    }
+    url = deployment.cluster.base_url + "/completions"
+    async with deployment.http.stream("POST", url, json=body, headers={"x-segue-token-ids": "1"}) as response:
+        stream = RecordedStream(prompt, response.status_code, response.headers.get("x-request-id", ""))
+        if response.status_code != 200:
+            stream.errors.append((await response.aread()).decode(errors="replace"))
+            return stream
+        async for line in response.aiter_lines():
             if line == "data: [DONE]":
-                seen.ends += 1
+                stream.done_markers += 1
             elif line.startswith("data: "):
-                await _take(seen, json.loads(line.removeprefix("data: ")), piece)
-    return seen
+                await _record_event(stream, json.loads(line.removeprefix("data: ")), on_delta)
+    return stream
 
 
-async def _take(seen: Seen, event: Mapping[str, Any], piece: Piece | None) -> None:
+async def _record_event(stream: RecordedStream, event: Mapping[str, Any], on_delta: StreamCallback | None) -> None:
     if "error" in event:
-        seen.errors.append(event["error"]["message"])
+        stream.errors.append(event["error"]["message"])
         return
     if event.get("usage"):
-        seen.usages.append(event["usage"])
-    seen.served = event.get("segue") or seen.served
+        stream.usages.append(event["usage"])
+    stream.served = event.get("segue") or stream.served
     for choice in event["choices"]:
         if choice["finish_reason"]:
-            seen.finish_reasons.append(choice["finish_reason"])
+            stream.finish_reasons.append(choice["finish_reason"])
         if choice["text"]:
-            seen.text += choice["text"]
-            seen.pieces += 1
-            if piece is not None:
-                await piece(seen.request_id, seen.pieces)
-
-
-def _message(body: bytes) -> str:
-    try:
-        return str(json.loads(body)["error"]["message"])
-    except (ValueError, KeyError, TypeError):
-        return body.decode(errors="replace")[:500]
+            stream.text += choice["text"]
+            stream.deltas += 1
+            if on_delta is not None:
+                await on_delta(stream)

@@ -29,7 +29,13 @@ def spec(tmp_path: Path, name: str = "child", program: str = SLEEPER, **changes:
     async def probe() -> bool:
         return mark.exists()
 
-    fields: dict[str, object] = {"probe": probe, "ready_within": 15.0, "probe_every": 0.01, "backoff": 0.01, **changes}
+    fields: dict[str, object] = {
+        "probe": probe,
+        "ready_timeout_s": 15.0,
+        "probe_interval_s": 0.01,
+        "backoff": 0.01,
+        **changes,
+    }
     return ChildSpec(name, (sys.executable, "-c", program, str(mark)), **fields)  # type: ignore[arg-type]
 
 
@@ -90,7 +96,7 @@ async def test_not_ready_in_time_is_an_error_and_leaves_no_process(tmp_path: Pat
 
     async with Supervisor() as supervisor:
         with pytest.raises(ChildFailedError, match=r"was not ready within 0\.3 s"):
-            await supervisor.start(spec(tmp_path, probe=never, ready_within=0.3))
+            await supervisor.start(spec(tmp_path, probe=never, ready_timeout_s=0.3))
         assert seen and seen[0].state is State.ENDED and seen[0].pid is None
 
 
@@ -112,12 +118,12 @@ async def test_a_probe_that_raises_or_hangs_counts_as_not_yet(tmp_path: Path) ->
         await supervisor.start(spec(tmp_path, probe=flaky))
         assert tries == 3
         with pytest.raises(ChildFailedError, match="was not ready"):
-            await supervisor.start(spec(tmp_path, name="other", probe=hanging, ready_within=0.3))
+            await supervisor.start(spec(tmp_path, name="other", probe=hanging, ready_timeout_s=0.3))
 
 
 async def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
-        child = await supervisor.start(spec(tmp_path, program=STUBBORN, stop_within=0.2))
+        child = await supervisor.start(spec(tmp_path, program=STUBBORN, stop_timeout_s=0.2))
         pid = child.pid
         assert pid is not None
         await supervisor.stop(child)
@@ -183,7 +189,7 @@ async def test_environment_is_scrubbed_and_extended(tmp_path: Path, monkeypatch:
     lines: list[str] = []
     program = "import os; print(os.environ.get('ETCD_NAME'), os.environ['KEPT'], os.environ['ADDED'])"
     async with Supervisor(lambda _name, line: lines.append(line)) as supervisor:
-        changes = {"probe": None, "restart": False, "env": {"ADDED": "1"}, "scrub": ("ETCD_",)}
+        changes = {"probe": None, "restart": False, "env": {"ADDED": "1"}, "drop_env_prefixes": ("ETCD_",)}
         child = supervisor.spawn(spec(tmp_path, program=program, **changes))
         await child.wait_ended(10)
     assert lines == ["None yes 1"]

@@ -17,7 +17,7 @@ def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     supervisor = Mock()
     cluster = Cluster(ClusterSpec(state, workers=workers), supervisor, lambda *_: None)
     cluster.s3_server = Mock(url="", bucket="", access_key="", secret_key="")
-    cluster.folders = {f"model-{number}": state for number in range(models)}
+    cluster.model_folders = {f"model-{number}": state for number in range(models)}
     cluster._spawn_worker("worker-0", "model-0")
     return supervisor.spawn.call_args.args[0]
 

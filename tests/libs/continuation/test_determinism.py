@@ -1,6 +1,6 @@
 """The same names and bytes in every process, whatever seeds its dictionaries and sets."""
 
-from tests.support.hash_seeds import printed
+from tests.support.hash_seeds import outputs_with_hash_seeds
 
 PROGRAM = """
 import json
@@ -16,7 +16,7 @@ print(library_vectors(INPUTS) == IDS, content_id(again.to_bytes()), ENCODED.cont
 
 
 def test_equal_across_hash_seeds():
-    (output,) = printed(PROGRAM, ("0", "1", "4242"))
+    (output,) = outputs_with_hash_seeds(PROGRAM, ("0", "1", "4242"))
     agrees, again, first = output.split()
     assert agrees == "True"
     assert again == first

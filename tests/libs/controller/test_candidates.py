@@ -29,7 +29,7 @@ from tests.libs.controller.world import (
     observe,
     random_world,
 )
-from tests.support.hash_seeds import printed
+from tests.support.hash_seeds import outputs_with_hash_seeds
 
 
 def as_layout(group: LayerGroup) -> layouts.LayerGroup:
@@ -307,7 +307,7 @@ def order_digest() -> str:
 
 def test_ranking_does_not_depend_on_the_hash_seed_or_on_the_order_of_heartbeats() -> None:
     code = "from tests.libs.controller.test_candidates import order_digest; print(order_digest())"
-    assert printed(code, ("0", "77")) == {order_digest()}
+    assert outputs_with_hash_seeds(code, ("0", "77")) == {order_digest()}
     for seed in range(20):
         world = random_world(seed)
         before = planned(world).ranked

@@ -16,7 +16,7 @@ from libs.controller.protocol import CompletedDelivery
 from libs.controller.router import machine as router_table
 from libs.controller.worker import machine as worker_table
 from tests.libs.controller import cluster
-from tests.support.hash_seeds import printed
+from tests.support.hash_seeds import outputs_with_hash_seeds
 
 # Named in counts only (nothing to remove), or idempotent: draining twice is draining.
 NOT_GUARDS = {
@@ -119,4 +119,4 @@ def trace_digest() -> str:
 
 def test_traces_do_not_depend_on_the_hash_seed() -> None:
     code = "from tests.libs.controller.test_cluster import trace_digest; print(trace_digest())"
-    assert printed(code, ("0", "1", "4242")) == {trace_digest()}
+    assert outputs_with_hash_seeds(code, ("0", "1", "4242")) == {trace_digest()}

@@ -304,9 +304,9 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A CA, certificates for localhost and router.test it signed, and one by a stranger."""
     folder = tmp_path_factory.mktemp("pki")
     for name in ("ca", "stranger"):
-        certificates.authority(folder, name)
+        certificates.create_authority(folder, name)
     for name, alternatives in (("node", "DNS:localhost,IP:127.0.0.1"), ("named", "DNS:router.test")):
-        certificates.signed(folder, name, alternatives)
+        certificates.create_certificate(folder, name, alternatives)
     return folder
 
 

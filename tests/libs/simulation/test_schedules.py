@@ -17,7 +17,7 @@ from libs.simulation.shrink import ddmin, shrink
 from libs.simulation.strict import parse, render
 from libs.simulation.world import World
 from prove.mutants import mutants
-from tests.support.hash_seeds import printed
+from tests.support.hash_seeds import outputs_with_hash_seeds
 
 WANTED = {
     "near-but-busy-far-but-idle",
@@ -87,7 +87,7 @@ def digest() -> str:
 
 def test_traces_do_not_depend_on_the_hash_seed() -> None:
     code = "from tests.libs.simulation.test_schedules import digest; print(digest())"
-    assert printed(code, ("0", "4242")) == {digest()}
+    assert outputs_with_hash_seeds(code, ("0", "4242")) == {digest()}
 
 
 @settings(max_examples=60, deadline=None)

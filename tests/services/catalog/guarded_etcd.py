@@ -59,7 +59,7 @@ async def guarded_etcd(folder: Path, prefix: str = "segue/") -> AsyncIterator[tu
             "--client-cert-auth",
             "--log-level=error",
         ),
-        scrub=("ETCD_",),
+        drop_env_prefixes=("ETCD_",),
     )
     async with Supervisor() as supervisor:
         await supervisor.start(spec)

@@ -25,13 +25,13 @@ class Authority:
 
     def __init__(self, folder: Path, hosts: frozenset[str] = frozenset({"router", "catalog"})) -> None:
         self._folder, self._hosts = folder, hosts
-        certificates.authority(folder, "ca")
+        certificates.create_authority(folder, "ca")
 
     def __call__(self, name: str) -> Transport:
         certificate, key = self._folder / f"{name}.pem", self._folder / f"{name}.key"
         if not certificate.exists():
             names = "DNS:localhost,IP:127.0.0.1" if name in self._hosts else f"DNS:{name}"
-            certificates.signed(self._folder, name, names)
+            certificates.create_certificate(self._folder, name, names)
         return Transport(cert_file=certificate, key_file=key, ca_file=self._folder / "ca.pem")
 
 

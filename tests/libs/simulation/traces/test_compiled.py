@@ -15,7 +15,7 @@ from prove import compiled
 from prove.compiled import NotCompiledError, environment, ready
 from prove.report import ROOT
 from prove.written_out import written_out
-from tests.support.processes import finished
+from tests.support.processes import run_command
 
 DECIDING = ("controller.candidates", "controller.policy", "controller.ways")
 CLASSES = '''
@@ -111,7 +111,7 @@ async def test_compiled_modules_choose_as_interpreted_ones(tmp_path: Path) -> No
     assert await ready(DECIDING, kept=tmp_path) == folder and left_in(tmp_path) == [folder]
     found = []
     for env in (environment(folder), {**os.environ, "PYTHONPATH": str(ROOT)}):
-        done = await finished([sys.executable, "-P", "-m", "prove.cell", "16", "300"], 300, env=env)
+        done = await run_command([sys.executable, "-P", "-m", "prove.cell", "16", "300"], 300, env=env)
         assert done.code == 0, done.stderr
         found.append(json.loads(done.stdout))
     assert [one["compiled"] for one in found] == [True, False]

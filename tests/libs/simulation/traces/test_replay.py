@@ -15,7 +15,7 @@ from libs.simulation.traces.suite import Wanted, compare
 from libs.simulation.traces.synthetic import Copies
 from libs.simulation.traces.tiers import Directory
 from prove import cell
-from tests.support.hash_seeds import printed
+from tests.support.hash_seeds import outputs_with_hash_seeds
 
 THOUSAND = SHIPPED / "dynamo_mooncake_trace_1000.jsonl"
 
@@ -79,7 +79,7 @@ def digest() -> str:
 
 def test_equal_seeds_give_equal_runs_whatever_seeds_the_dictionaries() -> None:
     code = "from tests.libs.simulation.traces.test_replay import digest; print(digest())"
-    assert printed(code, ("0", "77")) == {digest()}
+    assert outputs_with_hash_seeds(code, ("0", "77")) == {digest()}
 
 
 def test_another_seed_draws_ties_and_errors_otherwise() -> None:

@@ -1,0 +1,87 @@
+"""Cluster settings, prompts and queries that several end-to-end tests use."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import grpc
+
+from cli.embedded.polling import poll
+from libs.contracts.segue.v1 import catalog_pb2, pool_pb2, router_pb2
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
+from tests.support.processes import CommandResult, run_command
+
+TIMEOUT_S = 120.0
+PAGE_SIZE = 16
+SEGUE = (sys.executable, "-m", "cli")
+
+Sampling = Mapping[str, object]
+SAMPLED: Sampling = {"temperature": 0.75, "top_p": 0.875, "seed": 11}
+"""These values are exact in float32, so the worker and the reference model sample from the same distribution."""
+
+
+def deploy_tiny(**options: Any) -> AbstractAsyncContextManager[Deployment]:
+    """Run a cluster on the tiny model. Its logs are printed, so pytest shows them when a test fails."""
+    return deploy(
+        "tiny",
+        threads=1,
+        # The tiny model prefills faster than any tier can load. Very small batches slow it down until restoring wins.
+        worker_settings=RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16"},
+        router_settings=RELAXED_ROUTER_SETTINGS,
+        sink=print_log,
+        **options,
+    )
+
+
+def print_log(process: str, line: str) -> None:
+    print(f"{process:<10} | {line}")
+
+
+def random_prompt(length: int, seed: int) -> list[int]:
+    """Return the tiny model's beginning-of-sequence token, followed by random ordinary tokens."""
+    rng = random.Random(seed)
+    return [2, *(rng.randrange(6, 512) for _ in range(length - 1))]
+
+
+async def run_segue(deployment: Deployment, *arguments: str) -> CommandResult:
+    """Run a `segue` command against the deployment."""
+    cluster = deployment.cluster
+    env = os.environ | {"SEGUE_CATALOG": cluster.catalog_target, "SEGUE_ROUTER": cluster.router_target}
+    return await run_command([*SEGUE, *arguments], TIMEOUT_S, env=env)
+
+
+async def pool_status(deployment: Deployment) -> pool_pb2.PoolStatus:
+    """Return the state of the first router's tunnel pool."""
+    return (await deployment.admin.router.GetPool(router_pb2.GetPoolRequest(), timeout=TIMEOUT_S)).pool
+
+
+async def wait_for_pool(
+    deployment: Deployment, condition: Callable[[pool_pb2.PoolStatus], object]
+) -> pool_pb2.PoolStatus:
+    """Return the first state of the tunnel pool that satisfies `condition`."""
+    async for _ in poll("the tunnel pool reaches the expected state", interval_s=0.01):
+        if condition(pool := await pool_status(deployment)):
+            break
+    return pool
+
+
+async def recorded_attempts(
+    deployment: Deployment, request_id: str, at_least: int = 1
+) -> list[catalog_pb2.DecisionAttempt]:
+    """Return a request's attempts from its decision records, which routers write in delayed batches."""
+    request = catalog_pb2.GetDecisionRequest(request_id=request_id)
+    async for _ in poll(f"{at_least} attempts of {request_id} are recorded"):
+        try:
+            response = await deployment.admin.catalog.GetDecision(request, timeout=TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            assert error.code() is grpc.StatusCode.NOT_FOUND
+            continue
+        attempts = [attempt for record in response.records for attempt in record.attempts]
+        if len(attempts) >= at_least:
+            break
+    return attempts

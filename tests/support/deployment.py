@@ -1,0 +1,120 @@
+"""Start a real local cluster for a test or benchmark, together with its clients and a trace collector."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import httpx
+
+from cli.demo.admin_client import AdminClient, describe
+from cli.demo.api_client import ApiClient
+from cli.embedded.children import Sink
+from cli.embedded.cluster import Cluster, ClusterSpec, run_cluster
+from cli.embedded.models import DEMO_MODEL
+from tests.support.otlp import OtlpReceiver, otlp_receiver
+
+RELAXED_WORKER_SETTINGS = {"kv_cache_bytes": "256MiB", "restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
+"""Keep workers from abandoning a restore, or hedging a read, only because the test machine is busy."""
+RELAXED_ROUTER_SETTINGS = {"lookup_budget_ms": "2000"}
+"""Keep routers from planning without the catalog's answer only because the test machine is busy."""
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """A running cluster that serves one model.
+
+    Attributes:
+        cluster: The processes and their addresses.
+        spans: Every trace span that the services have exported.
+        api: Client of the HTTP API.
+        admin: Client of the gRPC services.
+        http: A plain HTTP client, for requests that `api` cannot express.
+    """
+
+    cluster: Cluster
+    spans: OtlpReceiver
+    api: ApiClient
+    admin: AdminClient
+    http: httpx.AsyncClient
+
+    @property
+    def model(self) -> str:
+        """The name under which the model is served."""
+        return self.api.model
+
+    @property
+    def model_folder(self) -> Path:
+        return self.cluster.model_folders[self.model]
+
+    async def wait_until_healthy(self) -> None:
+        """Wait until killed routers and workers have restarted, and every router can use every worker."""
+        for router in self.cluster.routers:
+            await router.wait_ready()
+        for worker in self.cluster.workers.values():
+            await worker.child.wait_ready()
+            epoch = (await describe(worker.target)).endpoint.epoch
+            await self.admin.wait_for_worker(worker.name, newer_than=epoch - 1)
+
+    async def held_resources(self) -> list[str]:
+        """Describe the assignments and KV cache reservations that the workers hold for requests."""
+        held = []
+        for name, worker in self.cluster.workers.items():
+            status = await describe(worker.target)
+            held += [f"{name}: assignment {assignment.request_id}" for assignment in status.assignments]
+            for group, pages in status.pages.items():
+                if pages.reserved:
+                    held.append(f"{name}: {pages.reserved} reserved pages in {group}")
+                if pages.loading:
+                    held.append(f"{name}: {pages.loading} loading pages in {group}")
+        return held
+
+    async def assert_no_leaks(self, timeout_s: float = 30.0) -> None:
+        """Assert that the workers release all resources. They do so between engine steps, so this polls."""
+        deadline = time.monotonic() + timeout_s
+        while held := await self.held_resources():
+            assert time.monotonic() < deadline, f"still held after {timeout_s:g} s: {held}"
+            await asyncio.sleep(0.02)
+
+
+@asynccontextmanager
+async def deploy(
+    model: str = DEMO_MODEL,
+    *,
+    state: Path | None = None,
+    echo: bool = False,
+    workers: int = 2,
+    routers: int = 1,
+    threads: int | None = None,
+    worker_settings: Mapping[str, str] | None = None,
+    router_settings: Mapping[str, str] | None = None,
+    restart: bool = True,
+    sink: Sink | None = None,
+) -> AsyncIterator[Deployment]:
+    """Run a cluster on the CPU. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder."""
+    with tempfile.TemporaryDirectory(prefix="segue-test-") as scratch:
+        async with otlp_receiver() as spans:
+            spec = ClusterSpec(
+                state=state or Path(scratch),
+                models=(model,),
+                workers=workers,
+                routers=routers,
+                device="cpu",
+                threads=threads,
+                echo=echo,
+                otlp_endpoint=spans.endpoint,
+                worker_settings=worker_settings or {},
+                router_settings=router_settings or {},
+                restart=restart,
+            )
+            # Reusing an idle connection would race with the server's keep-alive timeout on a busy machine.
+            limits = httpx.Limits(max_keepalive_connections=0)
+            async with run_cluster(spec, sink) as cluster, httpx.AsyncClient(timeout=120, limits=limits) as http:
+                (name,) = cluster.model_folders
+                async with aclosing(AdminClient(cluster, name)) as admin:
+                    yield Deployment(cluster, spans, ApiClient(cluster.base_url, name, http), admin, http)
