@@ -1,48 +1,80 @@
-"""Settings of a service: flags over environment over a TOML file over defaults, typed, with every problem on one line.
+"""The base class of every service's settings, and loading them from flags, the environment and a TOML file.
 
-A setting `shutdown_grace_s` of the router is the flag `--shutdown-grace-s`, the variable
-`SEGUE_ROUTER_SHUTDOWN_GRACE_S` and the key `shutdown_grace_s` in the file's `[router]` table. Settings that mean the
-same for every service (logs, traces, TLS, …: `SHARED`) may also be given once for all, as `SEGUE_LOG_LEVEL` or at the
-top of the file; the service's own place wins. One file may hold every service's table. Secrets have no flag, because
-a command line is public on its machine.
+The router's `shutdown_grace_s` can be set in these places, in order of precedence:
 
-Unknown flags, keys, tables and `SEGUE_ROUTER_…` variables are refused: a misspelt setting must not leave its default.
+1. the flag `--shutdown-grace-s`;
+2. the variable `SEGUE_ROUTER_SHUTDOWN_GRACE_S`;
+3. the variable `SEGUE_SHUTDOWN_GRACE_S`, because the setting is in `ServiceSettings.SHARED`;
+4. the key `shutdown_grace_s` in the config file's `[router]` table;
+5. the same key at the top of the file, again only for shared settings.
+
+A `SecretStr` field has no flag, because other users of the machine can read a command line. A field whose type is a
+model or dataclass is a table such as `[router.pool]`, and can be set only in the file. Unknown flags, keys and
+variables are errors, so that a typo cannot silently leave a default in place.
 """
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
 import difflib
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+import types
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, TypeVar, Union, get_args, get_origin
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, ByteSize, Field, SecretStr, ValidationError, field_validator, model_validator
-from pydantic_core import ErrorDetails as Problem
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
-
-from libs.service.flags import FlagError, default_text, is_list, plain_type, read_flags
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ByteSize,
+    Field,
+    SecretStr,
+    TypeAdapter,
+    ValidationError,
+    field_validator,
+    model_validator,
+)
+from pydantic.fields import FieldInfo
+from pydantic_core import ErrorDetails
+from pydantic_settings import BaseSettings, CliSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 S = TypeVar("S", bound="ServiceSettings")
 
 SERVICES = ("router", "worker", "catalog", "ingress")
-"""Tables a configuration file may hold."""
+"""The service names, which are also the top-level tables of a config file."""
 
-# A Kubernetes Service called segue-router puts SEGUE_ROUTER_PORT, SEGUE_ROUTER_SERVICE_HOST … into every pod.
+# For a Service named segue-router, Kubernetes adds SEGUE_ROUTER_PORT, SEGUE_ROUTER_SERVICE_HOST and more to every pod.
 _KUBERNETES_LINK = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$")
+
+
+@dataclasses.dataclass(frozen=True)
+class Group:
+    """A heading in `--help` and docs/settings.md. A field joins it with `Annotated[int, GROUP]`.
+
+    Settings in a hidden group work like any other, but are listed in neither place.
+    """
+
+    title: str
+    hidden: bool = False
+
+
+GENERAL = Group("General")
+"""The group of fields that name none."""
+OBSERVABILITY = Group("Logs, metrics and traces")
+TRANSPORT = Group("gRPC and TLS")
+SHUTDOWN = Group("Shutdown")
+TEST_ONLY = Group("Testing", hidden=True)
 
 
 def _check_address(value: str) -> str:
     host, _, port = value.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise ValueError("expected HOST:PORT, such as 127.0.0.1:7000 or [::1]:7000; port 0 takes any free one")
+        raise ValueError("expected HOST:PORT, such as 127.0.0.1:7000 or [::1]:7000")
     return value
-
-
-Address = Annotated[str, AfterValidator(_check_address)]
-"""HOST:PORT."""
 
 
 def _check_http_endpoint(value: str) -> str:
@@ -52,14 +84,18 @@ def _check_http_endpoint(value: str) -> str:
     return value
 
 
+Address = Annotated[str, AfterValidator(_check_address)]
+"""HOST:PORT."""
+
 HttpEndpoint = Annotated[str, AfterValidator(_check_http_endpoint)]
 """http://HOST:PORT or https://HOST:PORT."""
 
 
 class ServiceSettings(BaseSettings):
-    """What every service can be told. A subclass names its `service` and adds fields, each described, with its unit."""
+    """Settings common to all services. A subclass sets `service` and adds fields, each with a description."""
 
-    model_config = SettingsConfigDict(extra="forbid", frozen=True)
+    # JSON decoding is off because lists are comma-separated, and an IPv6 address also starts with a bracket.
+    model_config = SettingsConfigDict(extra="forbid", frozen=True, enable_decoding=False)
 
     service: ClassVar[str] = ""
     SHARED: ClassVar[frozenset[str]] = frozenset(
@@ -77,57 +113,52 @@ class ServiceSettings(BaseSettings):
             "uvloop",
         }
     )
+    """Settings that can be given once for all services."""
 
-    listen: Address = Field(
-        "127.0.0.1:0", description="Address the service's API listens on; port 0 takes any free one"
+    listen: Address = Field("127.0.0.1:0", description="Address of the service's API; port 0 picks a free port")
+    metrics_listen: Annotated[Address, OBSERVABILITY] = Field(
+        "127.0.0.1:0", description="HTTP address of /metrics, /healthz and /readyz; port 0 picks a free port"
     )
-    metrics_listen: Address = Field(
-        "127.0.0.1:0", description="Address of /metrics, /healthz and /readyz (HTTP); port 0 takes any free one"
+    otlp_endpoint: Annotated[str | None, OBSERVABILITY] = Field(
+        None, description="OTLP/gRPC trace collector, as http://HOST:PORT or https://HOST:PORT; enables tracing"
     )
-    otlp_endpoint: str | None = Field(
-        None,
-        description="OTLP/gRPC collector to send traces to, as http://HOST:PORT or https://HOST:PORT; unset: no traces",
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], OBSERVABILITY] = Field(
+        "info", description="Minimum severity of log records"
     )
-    log_level: Literal["debug", "info", "warning", "error"] = Field("info", description="Least severe log line written")
-    log_format: Literal["json", "console"] = Field(
-        "console", description="json: one object a line; console: for people"
+    log_format: Annotated[Literal["json", "console"], OBSERVABILITY] = Field(
+        "console", description="Log format: json writes one object per line, console writes readable text"
     )
-    tls_cert_file: Path | None = Field(None, description="PEM certificate chain of this service; unset: no TLS")
-    tls_key_file: Path | None = Field(None, description="PEM private key of tls_cert_file")
-    tls_ca_file: Path | None = Field(
-        None,
-        description="PEM certificates peers are verified against; a server that has it demands client certificates",
+    tls_cert_file: Annotated[Path | None, TRANSPORT] = Field(
+        None, description="PEM certificate chain of this service; enables TLS"
     )
-    shutdown_grace_s: float = Field(
-        30.0,
-        ge=0,
-        le=3_600,
-        description="Longest time, in seconds, that running requests may take to finish at shutdown",
+    tls_key_file: Annotated[Path | None, TRANSPORT] = Field(None, description="PEM private key for tls_cert_file")
+    tls_ca_file: Annotated[Path | None, TRANSPORT] = Field(
+        None, description="PEM CA certificates for verifying peers; makes the server require client certificates"
     )
-    shutdown_delay_s: float = Field(
-        0.0,
-        ge=0,
-        le=300,
-        description="Seconds to go on accepting requests after turning not ready, until load balancers have noticed",
-    )
-    keepalive_s: float = Field(
+    keepalive_s: Annotated[float, TRANSPORT] = Field(
         20.0,
         ge=1,
         le=3_600,
-        description="Seconds of silence after which a gRPC connection is pinged; alike on all services",
+        description="Idle seconds before a gRPC connection is pinged; use the same value for all services",
     )
-    max_message_bytes: ByteSize = Field(
-        ByteSize(64 << 20),
-        ge=1 << 20,
-        le=1 << 30,
-        description="Largest gRPC message sent or taken, in bytes (64MiB is fine too)",
+    max_message_bytes: Annotated[ByteSize, TRANSPORT] = Field(
+        ByteSize(64 << 20), ge=1 << 20, le=1 << 30, description="Maximum size of a gRPC message, sent or received"
     )
-    uvloop: bool = Field(True, description="Use the uvloop event loop where it is installed")
+    shutdown_grace_s: Annotated[float, SHUTDOWN] = Field(
+        30.0, ge=0, le=3_600, description="Seconds that running requests get to finish at shutdown"
+    )
+    shutdown_delay_s: Annotated[float, SHUTDOWN] = Field(
+        0.0,
+        ge=0,
+        le=300,
+        description="Seconds to keep accepting requests after turning unready, so that load balancers can notice",
+    )
+    uvloop: Annotated[bool, TEST_ONLY] = Field(True, description="Use the uvloop event loop if it is installed")
 
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
         super().__pydantic_init_subclass__(**kwargs)
-        undocumented = [name for name, info in cls.model_fields.items() if not info.description]
+        undocumented = [name for name, field in cls.model_fields.items() if not field.description]
         if undocumented:
             raise TypeError(f"settings without a description: {', '.join(undocumented)}")
 
@@ -140,146 +171,262 @@ class ServiceSettings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        # `load` layers the sources and knows where each value came from; a constructor reads nothing behind one's back.
+        """Use only constructor arguments. `load` merges the sources, so that an error can name a value's origin."""
         return (init_settings,)
 
     @field_validator("*", mode="before")
     @classmethod
-    def _split_lists(cls, value: object, info: Any) -> object:
-        """Lists come from flags and variables as a,b,c."""
-        if isinstance(value, str) and is_list(cls.model_fields[info.field_name].annotation):
+    def _split_commas(cls, value: object, info: Any) -> object:
+        if isinstance(value, str) and _is_list(cls.model_fields[info.field_name]):
             return [part.strip() for part in value.split(",") if part.strip()]
         return value
 
     @model_validator(mode="after")
-    def _tls_is_whole(self) -> Self:
-        if (self.tls_cert_file is None) != (self.tls_key_file is None):
-            given, lacking = (
-                ("tls_cert_file", "tls_key_file") if self.tls_cert_file else ("tls_key_file", "tls_cert_file")
-            )
-            raise ValueError(f"{given} is set without {lacking}: set both, or neither for no TLS")
-        if self.tls_ca_file is not None and self.tls_cert_file is None:
+    def _check_tls_files(self) -> Self:
+        if self.tls_cert_file and not self.tls_key_file:
+            raise ValueError("tls_cert_file is set without tls_key_file: set both, or neither to disable TLS")
+        if self.tls_key_file and not self.tls_cert_file:
+            raise ValueError("tls_key_file is set without tls_cert_file: set both, or neither to disable TLS")
+        if self.tls_ca_file and not self.tls_cert_file:
             raise ValueError("tls_ca_file is set without tls_cert_file and tls_key_file: set all three for mutual TLS")
         return self
 
     @classmethod
     def flag(cls, name: str) -> str:
+        """Return the command-line flag of a setting."""
         return "--" + name.replace("_", "-")
 
     @classmethod
     def variable(cls, name: str) -> str:
+        """Return this service's environment variable for a setting."""
         return f"SEGUE_{cls.service.upper()}_{name.upper()}"
+
+    @classmethod
+    def groups(cls) -> dict[Group, list[str]]:
+        """Return the setting names by group, without tables. Groups that all services have come last."""
+        groups: dict[Group, list[str]] = {}
+        for name, field in cls.model_fields.items():
+            if not is_table(field):
+                groups.setdefault(_group_of(field), []).append(name)
+        return dict(sorted(groups.items(), key=lambda item: item[0] in (OBSERVABILITY, TRANSPORT, SHUTDOWN)))
 
 
 class SettingsError(ValueError):
-    """One or more settings are wrong; `problems` holds one line each: where it was given, the value, the remedy."""
+    """The settings are invalid. Each line in `problems` gives a value's origin, the value and the remedy."""
 
     def __init__(self, service: str, problems: Sequence[str]) -> None:
         self.problems = tuple(problems)
         super().__init__("\n".join(f"segue {service}: {problem}" for problem in problems))
 
 
+class _Input(NamedTuple):
+    """An unvalidated value and the flag, variable or file key that supplied it."""
+
+    value: Any
+    origin: str
+
+
 def load(settings: type[S], argv: Sequence[str], environ: Mapping[str, str]) -> S:
-    """The settings a process was given. Raises SettingsError; SystemExit(0) for `--help`."""
+    """Read and validate the settings of a process.
+
+    Raises:
+        SettingsError: If a setting is unknown, missing or invalid.
+        SystemExit: After printing `--help`.
+    """
+    flags, config_file = _read_flags(settings, argv)
+    config_file = config_file or environ.get("SEGUE_CONFIG")
+    inputs = _read_file(settings, Path(config_file)) if config_file else {}
+    inputs |= _read_environment(settings, environ) | flags
     try:
-        flags = read_flags(settings, argv)
-    except FlagError as error:
-        raise SettingsError(settings.service, [str(error)]) from None
-    variables, names = _read_environment(settings, environ)
-    config = flags.pop("config", None) or environ.get("SEGUE_CONFIG") or None
-    table, keys = _read_file(settings, Path(config)) if config else ({}, {})
-    given = {**table, **variables, **flags}
-    where = {**keys, **names, **{name: settings.flag(name) for name in flags}}
-    try:
-        return settings(**given)
+        return settings(**{name: given.value for name, given in inputs.items()})
     except ValidationError as error:
-        raise SettingsError(settings.service, [_explain(settings, p, given, where) for p in error.errors()]) from None
+        problems = [_format_problem(settings, problem, inputs) for problem in error.errors()]
+        raise SettingsError(settings.service, problems) from None
 
 
-def _read_environment(
-    settings: type[ServiceSettings], environ: Mapping[str, str]
-) -> tuple[dict[str, Any], dict[str, str]]:
+def is_secret(field: FieldInfo) -> bool:
+    """Return whether a setting's value must never be printed."""
+    return _base_type(field.annotation) is SecretStr
+
+
+def is_table(field: FieldInfo) -> bool:
+    """Return whether a setting is a nested table of the config file."""
+    kind = _base_type(field.annotation)
+    return dataclasses.is_dataclass(kind) or (isinstance(kind, type) and issubclass(kind, BaseModel))
+
+
+def table_keys(field: FieldInfo) -> dict[str, dict[str, Any]]:
+    """Return the JSON schema of each key in a nested table."""
+    return dict(TypeAdapter(_base_type(field.annotation)).json_schema()["properties"])
+
+
+def describe_default(field: FieldInfo) -> str:
+    """Return text such as "default: 30.0" or "required". Secrets are masked."""
+    if field.is_required():
+        return "required"
+    default = field.get_default(call_default_factory=True, validated_data={})
+    if isinstance(default, ByteSize):
+        default = default.human_readable()
+    elif isinstance(default, tuple | list):
+        default = ",".join(map(str, default))
+    return "default: none" if default is None or not str(default) else f"default: {default}"
+
+
+def _base_type(annotation: Any) -> Any:
+    """Strip `Annotated` and `| None` from a type."""
+    if get_origin(annotation) is Annotated:
+        return _base_type(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, types.UnionType):
+        members = [member for member in get_args(annotation) if member is not type(None)]
+        return _base_type(members[0]) if len(members) == 1 else annotation
+    return annotation
+
+
+def _is_list(field: FieldInfo) -> bool:
+    return get_origin(_base_type(field.annotation)) in (list, tuple, set, frozenset)
+
+
+def _group_of(field: FieldInfo) -> Group:
+    return next((item for item in field.metadata if isinstance(item, Group)), GENERAL)
+
+
+def _help_text(settings: type[ServiceSettings], name: str) -> str:
+    field = settings.model_fields[name]
+    variables = settings.variable(name) + (f" or SEGUE_{name.upper()}" if name in settings.SHARED else "")
+    return f"{field.description} [{variables}; {describe_default(field)}]"
+
+
+def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[dict[str, _Input], str | None]:
+    """Parse the command line with pydantic-settings. Return the settings given and the value of `--config`."""
+    parser = argparse.ArgumentParser(
+        prog=f"python -m services.{settings.service}",
+        usage="%(prog)s [--config FILE] [settings]",
+        description=(settings.__doc__ or "").strip().partition("\n")[0],
+        epilog="Flags override environment variables, which override the config file. See docs/settings.md.",
+        formatter_class=partial(argparse.HelpFormatter, max_help_position=8, width=110),
+        allow_abbrev=False,
+        exit_on_error=False,
+    )
+    parser.add_argument("--config", metavar="FILE", help=f"TOML file with a [{settings.service}] table [SEGUE_CONFIG]")
+    sections = {group: parser.add_argument_group(group.title) for group in settings.groups()}
+    for name, field in settings.model_fields.items():
+        if is_table(field):
+            parser.add_argument_group(f"[{settings.service}.{name}] (config file only)", field.description)
+        elif is_secret(field):
+            parser.add_argument_group(f"{name} (secret: environment or config file only)", _help_text(settings, name))
+
+    def add_flag(_parser: object, flag: str, **options: Any) -> None:
+        name = options["dest"].partition(".")[0]
+        field = settings.model_fields[name]
+        if is_secret(field) or is_table(field):
+            return
+        group = _group_of(field)
+        options["help"] = argparse.SUPPRESS if group.hidden else _help_text(settings, name).replace("%", "%%")
+        if _is_list(field):
+            options["metavar"] = "A,B,..."
+        sections[group].add_argument(flag, **options)
+
+    source: CliSettingsSource[argparse.ArgumentParser] = CliSettingsSource(
+        settings,
+        root_parser=parser,
+        add_argument_method=add_flag,
+        add_argument_group_method=lambda *args, **options: parser,  # A table gets no section of flags.
+        cli_kebab_case=True,
+        cli_implicit_flags=True,
+        cli_hide_none_type=True,
+    )
+    try:
+        parsed, unknown = parser.parse_known_args(argv)
+    except argparse.ArgumentError as error:
+        raise SettingsError(settings.service, [f"{error}; see --help"]) from None
+    if unknown:
+        raise SettingsError(settings.service, [f"unrecognized arguments: {' '.join(unknown)}; see --help"])
+    values = source(parsed_args=parsed)()
+    return {name: _Input(value, settings.flag(name)) for name, value in values.items()}, parsed.config
+
+
+def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str]) -> dict[str, _Input]:
     shared = {f"SEGUE_{name.upper()}": name for name in settings.SHARED}
-    own = {settings.variable(name): name for name in settings.model_fields}
-    prefix = settings.variable("")
+    own = {settings.variable(name): name for name, field in settings.model_fields.items() if not is_table(field)}
+    known = shared | own  # The service's own variables come last, so they take precedence below.
+    service_prefixes = tuple(f"SEGUE_{service.upper()}_" for service in SERVICES)
     problems = []
-    for variable in environ:
-        known = own if variable.startswith(prefix) else shared
-        if variable in known or not variable.startswith("SEGUE_") or variable == "SEGUE_CONFIG":
+    for variable in sorted(environ.keys() - known.keys()):
+        if not variable.startswith("SEGUE_") or _KUBERNETES_LINK.search(variable):
             continue
-        near = difflib.get_close_matches(variable, known, n=1, cutoff=0.85)
-        # Variables of other services and of the command line are none of ours, but a near miss is a misspelling.
-        if (known is own and not _KUBERNETES_LINK.search(variable)) or (
-            near and not _of_other_service(settings, variable)
-        ):
-            hint = f"did you mean {near[0]}?" if near else "unset it, or see --help for every setting"
-            problems.append(f"{variable}: unknown setting; {hint}")
+        if variable.startswith(settings.variable("")):
+            problems.append(f"{variable}: unknown setting; {_suggest(variable, own, cutoff=0.85)}")
+        # Other SEGUE_ variables may belong to the CLI, so only a near miss counts as a typo.
+        elif not variable.startswith(service_prefixes) and difflib.get_close_matches(variable, shared, cutoff=0.85):
+            problems.append(f"{variable}: unknown setting; {_suggest(variable, shared)}")
     if problems:
         raise SettingsError(settings.service, problems)
-    # An empty variable counts as unset: that is what optional entries of a deployment's manifest leave behind.
-    names = {name: variable for known in (shared, own) for variable, name in known.items() if environ.get(variable)}
-    links = {name for name, variable in names.items() if _is_link(variable, environ[variable])}
-    names = {name: variable for name, variable in names.items() if name not in links}
-    return {name: environ[variable] for name, variable in names.items()}, names
+
+    inputs = {}
+    for variable, name in known.items():
+        value = environ.get(variable, "")
+        is_link = _KUBERNETES_LINK.search(variable) and value.startswith(("tcp://", "udp://", "sctp://"))
+        # Optional entries in a deployment manifest produce empty variables, which count as unset.
+        if value and not is_link:
+            inputs[name] = _Input(value, variable)
+    return inputs
 
 
-def _is_link(variable: str, value: str) -> bool:
-    return _KUBERNETES_LINK.search(variable) is not None and value.startswith(("tcp://", "udp://", "sctp://"))
-
-
-def _of_other_service(settings: type[ServiceSettings], variable: str) -> bool:
-    return any(variable.startswith(f"SEGUE_{name.upper()}_") for name in SERVICES if name != settings.service)
-
-
-def _read_file(settings: type[ServiceSettings], path: Path) -> tuple[dict[str, Any], dict[str, str]]:
+def _read_file(settings: type[ServiceSettings], path: Path) -> dict[str, _Input]:
+    service = settings.service
     try:
-        whole = tomllib.loads(path.read_text(encoding="utf-8"))
+        document = tomllib.loads(path.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise SettingsError(
-            settings.service, [f"--config={path}: cannot be read: {reason}; give a readable TOML file"]
+            service, [f"--config={path}: cannot be read: {reason}; give a readable TOML file"]
         ) from None
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(settings.service, [f"--config={path}: not valid TOML: {error}"]) from None
-    problems, values, keys = [], {}, {}
-    own = whole.get(settings.service, {})
-    if not isinstance(own, dict):
-        raise SettingsError(settings.service, [f"{path}: {settings.service} must be a table: [{settings.service}]"])
-    for key, value in whole.items():
+        raise SettingsError(service, [f"--config={path}: not valid TOML: {error}"]) from None
+    table = document.pop(service, {})
+    if not isinstance(table, dict):
+        raise SettingsError(service, [f"{path}: {service} must be a table: [{service}]"])
+
+    problems, inputs = [], {}
+    for key, value in document.items():
         if key in settings.SHARED:
-            values[key], keys[key] = value, f"{path}: {key}"
-        elif key not in (*SERVICES, settings.service):
-            problems.append(_unknown_key(path, key, [*settings.SHARED, *SERVICES], "at the top"))
-    for key, value in own.items():
+            inputs[key] = _Input(value, f"{path}: {key}")
+        elif key not in SERVICES:
+            hint = _suggest(key, [*settings.SHARED, *SERVICES])
+            problems.append(f"{path}: {key}: unknown setting at the top level; {hint}")
+    for key, value in table.items():
         if key in settings.model_fields:
-            values[key], keys[key] = value, f"{path}: {settings.service}.{key}"
+            inputs[key] = _Input(value, f"{path}: {service}.{key}")
         else:
-            problems.append(_unknown_key(path, key, list(settings.model_fields), f"in [{settings.service}]"))
+            problems.append(f"{path}: {key}: unknown setting in [{service}]; {_suggest(key, settings.model_fields)}")
     if problems:
-        raise SettingsError(settings.service, problems)
-    return values, keys
+        raise SettingsError(service, problems)
+    return inputs
 
 
-def _unknown_key(path: Path, key: str, known: list[str], place: str) -> str:
-    near = difflib.get_close_matches(key.replace("-", "_"), known, n=1)
-    return f"{path}: {key}: unknown setting {place}; " + (
-        f"did you mean {near[0]}?" if near else "see --help for every setting"
-    )
+def _suggest(unknown: str, known: Iterable[str], cutoff: float = 0.6) -> str:
+    matches = difflib.get_close_matches(unknown.replace("-", "_"), list(known), n=1, cutoff=cutoff)
+    return f"did you mean {matches[0]}?" if matches else "see --help or docs/settings.md"
 
 
-def _explain(
-    settings: type[ServiceSettings], problem: Problem, given: Mapping[str, Any], where: Mapping[str, str]
-) -> str:
+def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inputs: Mapping[str, _Input]) -> str:
+    """Turn one pydantic error into a line that an operator can act on."""
     message = problem["msg"].removeprefix("Value error, ")
     if not problem["loc"]:
         return message
-    name = str(problem["loc"][0])
-    info = settings.model_fields[name]
-    secret = plain_type(info.annotation) is SecretStr
-    if problem["type"] == "missing" and secret:  # which has no flag
-        return f"{settings.variable(name)}: required; set it, or give {name} in the file of --config"
+    message = message[:1].lower() + message[1:]
+    name, *nested_keys = map(str, problem["loc"])
+    field = settings.model_fields[name]
+    value, origin = inputs.get(name, _Input(None, settings.flag(name)))
+
+    if is_table(field):
+        origin = ".".join([origin, *nested_keys])
+        if problem["type"] in ("extra_forbidden", "unexpected_keyword_argument"):
+            return f"{origin}: unknown setting; {_suggest(nested_keys[-1], table_keys(field))}"
+        return f"{origin}={problem['input']!r}: {message}" if nested_keys else f"{origin}: {message}"
+    if problem["type"] == "missing" and is_secret(field):
+        return f"{settings.variable(name)}: required; set it, or set {name} in the config file"
     if problem["type"] == "missing":
         return f"{settings.flag(name)}: required; give it, or set {settings.variable(name)}"
-    place = where.get(name, settings.flag(name))
-    shown = "(not shown)" if secret else " ".join(str(given.get(name)).split())[:120]
-    return f"{place}={shown}: {message[:1].lower()}{message[1:]} ({info.description}; {default_text(info)})"
+    shown = "(not shown)" if is_secret(field) else " ".join(str(value).split())[:120]
+    return f"{origin}={shown}: {message} ({field.description}; {describe_default(field)})"
