@@ -22,9 +22,11 @@ from cli.cache.verify import Fault, verify_objects, walk
 from cli.connection import Target, fail, local_cluster, run
 from cli.output import bar, print_json
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.async_client import AsyncS3Client
+from libs.s3.client import S3Config
+from libs.s3.errors import StoreError
 from libs.service.settings import SettingsError, load
 from services.catalog.settings import CatalogSettings
-from services.catalog.store import ObjectStore, StoreError, StoreTarget
 
 
 class Mending(Enum):
@@ -46,7 +48,7 @@ def verify(
     fingerprint: str,
     owner: str,
     hash_prefix: str,
-    bucket: StoreTarget | None,
+    bucket: S3Config | None,
     mending: Mending | None,
     as_json: bool,
 ) -> int:
@@ -113,11 +115,11 @@ async def _repair(stub: Any, fingerprint: str, owner: str, mending: Mending, sil
     return mended
 
 
-async def _objects(target: StoreTarget, wanted: list[pb.ListedChunk], faults: list[Fault], silent: bool) -> int:
+async def _objects(target: S3Config, wanted: list[pb.ListedChunk], faults: list[Fault], silent: bool) -> int:
     """Bytes read; adds to the faults."""
     read = 0
     async with AsyncExitStack() as stack:
-        store = ObjectStore(target)
+        store = AsyncS3Client(target, threads=8, timeout_s=60.0)
         stack.push_async_callback(store.close)
         progress = stack.enter_context(bar(silent))
         total = sum(size_of(item.chunk) for item in wanted)
@@ -133,7 +135,7 @@ async def _objects(target: StoreTarget, wanted: list[pb.ListedChunk], faults: li
     return read
 
 
-def bucket_of(catalog: Target, config: Path | None, s3_endpoint: str) -> StoreTarget:
+def bucket_of(catalog: Target, config: Path | None, s3_endpoint: str) -> S3Config:
     """Locate the bucket from the catalog's settings, or end the command if they are wrong."""
     environment = dict(os.environ)
     if catalog.address is None:
@@ -145,14 +147,11 @@ def bucket_of(catalog: Target, config: Path | None, s3_endpoint: str) -> StoreTa
     except SettingsError as error:
         fail(str(error))
     url = urlsplit(settings.s3_endpoint)
-    return StoreTarget(
+    return S3Config(
         endpoint=url.netloc,
         bucket=settings.s3_bucket,
         access_key=settings.s3_access_key,
         secret_key=settings.s3_secret_key.get_secret_value(),
         secure=url.scheme == "https",
         region=settings.s3_region,
-        threads=8,
-        # Whole objects are read here, which may take long.
-        timeout_s=max(30.0, settings.s3_timeout_s),
     )

@@ -1,7 +1,11 @@
-"""Chunk tiers: where the bytes of chunk objects lie, behind one small interface (`tier.Tier`).
+"""Storage for KV cache chunks outside the GPU: host RAM, local SSD, other workers and S3.
 
-`local.LocalDirectory` is the worker's chunk directory on its SSD, `object_store.ObjectStore` the bucket that survives
-everything. Host memory and peers are further tiers of the same interface. A tier moves bytes and measures what that
-costs; it never decides what is true: whatever it returns is checked against the content id by `verified.open_verified`
-before anybody uses it. Everything here is synchronous and called from worker threads, never from an event loop.
+A chunk is the KV cache of up to 256 tokens, stored as one object per layer group (see `libs.continuation`).
+
+- `tiers` holds the storage interface and its implementations, which move bytes without checking them.
+- `verification.open_verified` reads an object from any tier and checks it before use.
+- `cost` measures each tier's latency and bandwidth, and `hedging` decides when to try a second tier.
+- `gate` limits the bytes in flight, and `errors` lists the ways a tier can fail.
+
+Tier methods block, so call them from worker threads and never on an event loop.
 """

@@ -27,14 +27,14 @@ _LONGEST_PERIOD_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Price:
+class ReadCost:
     """Expected cost of reading from a tier. `samples` 0 = not measured, the numbers are a guess."""
 
     latency_ms: float
     bytes_per_ms: float
     samples: int = 0
 
-    def ms(self, size: int) -> float:
+    def predict_ms(self, size: int) -> float:
         """Expected milliseconds for `size` bytes."""
         return self.latency_ms + size / self.bytes_per_ms
 
@@ -51,7 +51,7 @@ class Read:
 class CostMeter:
     """Thread-safe. `guess` is used until the first measurement."""
 
-    def __init__(self, guess: Price, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, guess: ReadCost, clock: Callable[[], float] = time.monotonic) -> None:
         self._price = guess
         self._clock = clock
         self._lock = threading.Lock()
@@ -61,9 +61,9 @@ class CostMeter:
         # Sums of the weights w, and of w·n, w·t, w·n², w·n·t.
         self._sums = (0.0, 0.0, 0.0, 0.0, 0.0)
         for size in _GUESSED_SIZES:
-            self._add(size, guess.ms(size), _GUESS_WEIGHT, guess.ms(size))
+            self._add(size, guess.predict_ms(size), _GUESS_WEIGHT, guess.predict_ms(size))
 
-    def price(self) -> Price:
+    def estimate(self) -> ReadCost:
         with self._lock:
             return self._price
 
@@ -95,7 +95,7 @@ class CostMeter:
     def _observe(self, size: int, ms: float) -> None:
         if size <= 0 or ms <= 0:
             return
-        expected_ms = self._price.ms(size)
+        expected_ms = self._price.predict_ms(size)
         self._add(size, ms, 1.0, min(max(expected_ms, ms / _APART), ms * _APART))
         w, n, t, nn, nt = self._sums
         spread = w * nn - n * n
@@ -105,7 +105,7 @@ class CostMeter:
             slope, latency = 1 / _FASTEST, t / w
         elif latency < _SHORTEST_MS:
             slope, latency = nt / nn, _SHORTEST_MS
-        self._price = Price(latency, 1 / slope, self._price.samples + 1)
+        self._price = ReadCost(latency, 1 / slope, self._price.samples + 1)
 
     def _add(self, size: int, ms: float, weight: float, relative_ms: float) -> None:
         weight /= relative_ms * relative_ms

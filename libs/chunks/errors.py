@@ -16,8 +16,8 @@ class TierError(Exception):
     retryable: ClassVar[bool] = False
     absent: ClassVar[bool] = False
 
-    def __init__(self, message: str, *, remedy: str) -> None:
-        super().__init__(f"{message}: {remedy}")
+    def __init__(self, message: str, *, remedy: str = "") -> None:
+        super().__init__(f"{message}: {remedy}" if remedy else message)
         self.message, self.remedy = message, remedy
 
 
@@ -28,7 +28,7 @@ class MissingObjectError(TierError):
     absent = True
 
 
-class OtherObjectError(TierError):
+class SizeMismatchError(TierError):
     """Something of another size lies under this key: not what its name promises."""
 
     reason = "other_object"
@@ -41,7 +41,7 @@ class UnreachableError(TierError):
     retryable = True
 
 
-class SlowTierError(TierError):
+class TierTimeoutError(TierError):
     """No answer within the time given, or silence on a connection."""
 
     reason = "slow"

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.s3.errors import StoreError, StoreUnavailableError
 from libs.service.errors import ServiceError
 from services.catalog.etcd.errors import EtcdError, EtcdFullError, EtcdUnavailableError
 from services.catalog.facts.decisions import Decisions
@@ -30,7 +31,6 @@ from services.catalog.facts.workers import Workers
 from services.catalog.gc.collector import Collector
 from services.catalog.metrics import CatalogMetrics
 from services.catalog.rebuild import Rebuilder
-from services.catalog.store import StoreError, StoreUnavailableError
 
 _RETRY_AFTER_S = 1.0
 

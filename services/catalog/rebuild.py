@@ -23,6 +23,8 @@ from libs.continuation.hashing import tokens_sha256
 from libs.continuation.keys import KEY_VERSION, ObjectKey, key_prefix, parse_key
 from libs.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, header_size, read_header
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.async_client import AsyncS3Client
+from libs.s3.client import ListedObject
 from libs.service.errors import ServiceError
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Get
@@ -39,7 +41,6 @@ from services.catalog.facts.keys import Keys, check_hex
 from services.catalog.facts.publish import Publisher
 from services.catalog.gc.ownership import BucketOwnership
 from services.catalog.parallel import gather
-from services.catalog.store import Listed, ObjectStore
 
 # Headers of models with few layers fit in; longer ones cost one more read.
 _FIRST_READ = 16 << 10
@@ -83,7 +84,7 @@ class _Progress:
 class Rebuilder:
     """Reads the bucket, publishes through `publisher`."""
 
-    def __init__(self, etcd: EtcdClient, keys: Keys, store: ObjectStore, publisher: Publisher) -> None:
+    def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client, publisher: Publisher) -> None:
         self._etcd, self._keys, self._store, self._publisher = etcd, keys, store, publisher
         self._ownership = BucketOwnership(etcd, keys, store)
 
@@ -102,7 +103,7 @@ class Rebuilder:
                 described = await gather(self._describe(key, item, progress) for key, item in block)
                 for (key, item), metadata in zip(block, described, strict=True):
                     if metadata is not None:
-                        _add(found, key, item, *metadata, self._store.target.bucket, progress)
+                        _add(found, key, item, *metadata, self._store.config.bucket, progress)
                 yield progress.report()
         progress.phase = "publishing"
         for of in sorted({of for of, _ in found}):
@@ -118,10 +119,10 @@ class Rebuilder:
         yield last
 
     async def _not_condemned(
-        self, keys: Sequence[tuple[ObjectKey, Listed]], progress: _Progress
-    ) -> list[tuple[ObjectKey, Listed]]:
+        self, keys: Sequence[tuple[ObjectKey, ListedObject]], progress: _Progress
+    ) -> list[tuple[ObjectKey, ListedObject]]:
         reads = await self._etcd.read([Get(self._keys.garbage(key.fingerprint, key.hash)) for key, _ in keys])
-        usable: list[tuple[ObjectKey, Listed]] = []
+        usable: list[tuple[ObjectKey, ListedObject]] = []
         for (key, item), kvs in zip(keys, reads.found, strict=True):
             condemned = unpack_garbage(kvs[0].value).get(item.key) if kvs else None
             if condemned is not None and not condemned.deleted_ms:
@@ -130,7 +131,9 @@ class Rebuilder:
                 usable.append((key, item))
         return usable
 
-    async def _describe(self, key: ObjectKey, item: Listed, progress: _Progress) -> tuple[ObjectMetadata, str] | None:
+    async def _describe(
+        self, key: ObjectKey, item: ListedObject, progress: _Progress
+    ) -> tuple[ObjectMetadata, str] | None:
         """The object's metadata and the SHA-256 of its tokens; None if it must not be used, which is reported."""
         try:
             start = await self._store.read(item.key, 0, _FIRST_READ)
@@ -182,7 +185,7 @@ class Rebuilder:
         progress.sums.standing += len(published) - created
 
 
-def _parsed(item: Listed, progress: _Progress) -> ObjectKey | None:
+def _parsed(item: ListedObject, progress: _Progress) -> ObjectKey | None:
     try:
         return parse_key(item.key)
     except IdentityError as error:
@@ -193,7 +196,7 @@ def _parsed(item: Listed, progress: _Progress) -> ObjectKey | None:
 def _add(
     found: dict[tuple[str, str], _Found],
     key: ObjectKey,
-    item: Listed,
+    item: ListedObject,
     metadata: ObjectMetadata,
     sha256: str,
     bucket: str,

@@ -11,6 +11,9 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.s3.async_client import AsyncS3Client
+from libs.s3.client import S3Config
+from libs.s3.errors import StoreError, StoreUnavailableError
 from libs.service.errors import StartError
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
@@ -40,7 +43,6 @@ from services.catalog.metrics import CatalogMetrics
 from services.catalog.rebuild import Rebuilder
 from services.catalog.servicer import CatalogServicer
 from services.catalog.settings import CatalogSettings
-from services.catalog.store import ObjectStore, StoreError, StoreTarget, StoreUnavailableError
 
 log = get_logger(__name__)
 
@@ -55,7 +57,7 @@ class Catalog:
     move."""
 
     etcd: EtcdClient
-    store: ObjectStore
+    store: AsyncS3Client
     endpoints: EndpointHub
     demands: DemandHub
     collector: Collector
@@ -84,7 +86,9 @@ def assemble(
         login=_etcd_login(settings),
         observe=metrics.etcd,
     )
-    store = ObjectStore(_store_target(settings), metrics.store)
+    store = AsyncS3Client(
+        _store_target(settings), metrics.store, threads=settings.s3_threads, timeout_s=settings.s3_timeout_s
+    )
     keys = Keys(settings.etcd_prefix)
     endpoints = EndpointHub(etcd, keys, metrics.watch)
     metrics.export_watch_lag(lambda: endpoints.lag_s)
@@ -210,15 +214,13 @@ def _etcd_login(settings: CatalogSettings) -> Login | None:
     return Login(settings.etcd_user, settings.etcd_password.get_secret_value())
 
 
-def _store_target(settings: CatalogSettings) -> StoreTarget:
+def _store_target(settings: CatalogSettings) -> S3Config:
     url = urlsplit(settings.s3_endpoint)
-    return StoreTarget(
+    return S3Config(
         endpoint=url.netloc,
         bucket=settings.s3_bucket,
         access_key=settings.s3_access_key,
         secret_key=settings.s3_secret_key.get_secret_value(),
         secure=url.scheme == "https",
         region=settings.s3_region,
-        threads=settings.s3_threads,
-        timeout_s=settings.s3_timeout_s,
     )

@@ -20,6 +20,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import common_pb2
+from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import GetRange, KeyValue, Put, prefix_end
 from services.catalog.facts.errors import InvalidRequestError, UnknownDecisionError
@@ -28,7 +29,6 @@ from services.catalog.facts.known import check_count
 from services.catalog.facts.paging import page_size
 from services.catalog.facts.uses import day_of
 from services.catalog.parallel import gather
-from services.catalog.store import ObjectStore
 
 MAX_RECORDS = 1_000
 DEFAULT_PAGE = 100
@@ -80,7 +80,7 @@ class Decisions:
         self,
         etcd: EtcdClient,
         keys: Keys,
-        store: ObjectStore,
+        store: AsyncS3Client,
         *,
         now_ms: Callable[[], int],
         unreadable: Callable[[str], None],

@@ -30,6 +30,7 @@ from libs.continuation.errors import IdentityError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.tenancy import OWNER_BYTES
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import (
     MAX_OPERATIONS,
@@ -58,7 +59,6 @@ from services.catalog.facts.replicas import merged
 from services.catalog.facts.uses import day_of, pack_use, used
 from services.catalog.facts.values import pack, unpack
 from services.catalog.parallel import gather
-from services.catalog.store import ObjectStore
 
 MAX_CHUNKS = 500
 # The chunk, its garbage record, its replica; its parent and that one's use where they stand in another transaction.
@@ -103,7 +103,7 @@ class Publisher:
         self,
         etcd: EtcdClient,
         keys: Keys,
-        store: ObjectStore,
+        store: AsyncS3Client,
         models: Models,
         *,
         now_ms: Callable[[], int],
@@ -210,9 +210,9 @@ class Publisher:
         for receipt in chunk.receipts:
             if receipt.group not in groups:
                 raise InvalidRequestError("group", receipt.group, f"expected one of the model's: {', '.join(groups)}")
-            if receipt.bucket != self._store.target.bucket:
+            if receipt.bucket != self._store.config.bucket:
                 raise InvalidRequestError(
-                    "bucket", receipt.bucket, f"expected {self._store.target.bucket}, the catalog's own"
+                    "bucket", receipt.bucket, f"expected {self._store.config.bucket}, the catalog's own"
                 )
             try:
                 key = ObjectKey(fingerprint, chunk.owner, chunk.hash, receipt.group, receipt.content_id).text

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from libs.continuation.keys import KEY_VERSION, parse_key
 from libs.continuation.tenancy import OWNER_BYTES
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.facts.errors import BucketNotProvenError
 from services.catalog.facts.keys import Keys, check_hex
@@ -22,7 +23,6 @@ from services.catalog.gc.objects import delete_due
 from services.catalog.gc.ownership import BucketOwnership
 from services.catalog.gc.run import Limits, Reached, Run, Step, unobserved
 from services.catalog.gc.tails import superseded
-from services.catalog.store import ObjectStore
 
 # A publication under way may add chunks behind a purge's back; each pass takes what the last one missed.
 _PURGE_PASSES = 10
@@ -42,7 +42,7 @@ class Collector:
         self,
         etcd: EtcdClient,
         keys: Keys,
-        store: ObjectStore,
+        store: AsyncS3Client,
         retentions: Retentions,
         limits: Limits,
         *,
@@ -138,7 +138,7 @@ class Collector:
 
     async def _prove(self) -> None:
         if not await self.ownership.is_verified():
-            raise BucketNotProvenError(self._store.target.bucket)
+            raise BucketNotProvenError(self._store.config.bucket)
 
     async def _begin(self, stack: AsyncExitStack, dry: bool) -> Run:
         held = None

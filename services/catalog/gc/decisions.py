@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import ListedObject
 from services.catalog.etcd.transaction import Delete, Get, KeyValue
 from services.catalog.facts.decisions import day_text, object_key
 from services.catalog.facts.uses import day_of
 from services.catalog.gc.run import Run, Step
 from services.catalog.parallel import gather
-from services.catalog.store import Listed
 
 _PER_TRANSACTION = 50
 _PREFIX, _SUFFIX = "decisions/", ".jsonl"
@@ -44,7 +44,7 @@ async def _batches(run: Run, old: Sequence[KeyValue]) -> None:
     _count(run, keys)
 
 
-async def _unindexed(run: Run, listed: Sequence[Listed]) -> None:
+async def _unindexed(run: Run, listed: Sequence[ListedObject]) -> None:
     """What a crash between object and entry left behind, either way round."""
     old = [
         item for item in listed if item.key.endswith(_SUFFIX) and item.modified_ms + run.limits.grace_ms <= run.now_ms

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Sequence
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import ListedObject
 from services.catalog.etcd.transaction import Get, KeyValue, Put, Unchanged
 from services.catalog.facts.garbage import Condemned, pack_garbage, unpack_garbage
 from services.catalog.facts.values import unpack
 from services.catalog.gc.objects import count
 from services.catalog.gc.run import Run, Step
-from services.catalog.store import Listed
 
 CHUNKS = f"{KEY_VERSION}/"
 
@@ -27,7 +27,7 @@ async def condemn(
     """Yields after each page of the listing."""
     async for page in run.store.list(prefix):
         run.check()
-        by_chunk: dict[tuple[str, str], list[Listed]] = {}
+        by_chunk: dict[tuple[str, str], list[ListedObject]] = {}
         for item in page:
             run.totals.objects_examined += 1
             try:
@@ -41,7 +41,7 @@ async def condemn(
 
 
 async def _chunks(
-    run: Run, reason: pb.CollectReason, by_chunk: dict[tuple[str, str], list[Listed]], whatever_age: bool
+    run: Run, reason: pb.CollectReason, by_chunk: dict[tuple[str, str], list[ListedObject]], whatever_age: bool
 ) -> None:
     keys = run.keys
     reads = [read for of, h in by_chunk for read in (Get(keys.chunk(of, h)), Get(keys.garbage(of, h)))]
@@ -55,7 +55,7 @@ async def _one(
     run: Run,
     reason: pb.CollectReason,
     of: tuple[str, str],
-    items: Sequence[Listed],
+    items: Sequence[ListedObject],
     chunk: tuple[KeyValue, ...],
     garbage: tuple[KeyValue, ...],
     whatever_age: bool,

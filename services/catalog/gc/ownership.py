@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import secrets
 
+from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Get, Put, Unchanged
 from services.catalog.facts.keys import Keys
-from services.catalog.store import ObjectStore
 
 MARK = "segue-owner"
 """The object's key: outside those of chunks and decisions."""
@@ -27,9 +27,9 @@ OF_ANOTHER = "the bucket is another etcd's: objects without facts are left alone
 class BucketOwnership:
     """Of the catalog's bucket. Its methods raise EtcdError, StoreError."""
 
-    def __init__(self, etcd: EtcdClient, keys: Keys, store: ObjectStore) -> None:
+    def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client) -> None:
         self._etcd, self._store = etcd, store
-        self._key = keys.bucket(store.target.bucket)
+        self._key = keys.bucket(store.config.bucket)
 
     async def owned(self, *, write: bool = True) -> bool:
         """Whether the bucket's facts are this etcd's. A bucket without a mark becomes so; without `write`, would."""

@@ -13,13 +13,13 @@ from contextlib import aclosing
 from typing import Protocol
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.errors import StoreError
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
 from services.catalog.etcd.errors import EtcdError
 from services.catalog.facts.errors import CollectionRunningError
 from services.catalog.gc.collector import Collector
 from services.catalog.gc.ownership import OF_ANOTHER
-from services.catalog.store import StoreError
 
 log = get_logger(__name__)
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Comparison, Get, Operation, Outcome
 from services.catalog.facts.errors import CollectionLostError
 from services.catalog.facts.keys import Keys
 from services.catalog.gc.lock import Held
-from services.catalog.store import ObjectStore
 
 
 class Step(Enum):
@@ -56,7 +56,7 @@ class Run:
 
     etcd: EtcdClient
     keys: Keys
-    store: ObjectStore
+    store: AsyncS3Client
     limits: Limits
     held: Held | None
     now_ms: int

@@ -14,10 +14,11 @@ from collections.abc import AsyncIterator
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import Upload
+from libs.s3.errors import StoreDeniedError
 from libs.service.logs import get_logger
 from services.catalog.gc.orphans import CHUNKS
 from services.catalog.gc.run import Run, Step
-from services.catalog.store import StoreDeniedError, Upload
 
 log = get_logger(__name__)
 
@@ -40,7 +41,7 @@ async def _one(run: Run, upload: Upload) -> None:
     except IdentityError:
         run.totals.foreign += 1
         return
-    if not upload.begun_ms or upload.begun_ms + run.limits.grace_ms > run.now_ms:
+    if not upload.initiated_ms or upload.initiated_ms + run.limits.grace_ms > run.now_ms:
         run.totals.uploads_waiting += 1
         return
     if not run.dry:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import grpc
 
 from libs.chunks.errors import TierError
-from libs.chunks.peer import Peer, PeerClient
+from libs.chunks.tiers.peer import Peer, PeerClient
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.service.logs import get_logger
@@ -72,7 +72,7 @@ class PeerBook:
     async def _measure(self, new: list[Peer]) -> None:
         """A price, so that routers hear that there is a way to peers and what it costs."""
         for peer in new[:_PROBED]:
-            if self._client.meter.price().samples:
+            if self._client.meter.estimate().samples:
                 return
             try:
                 await self._client.probe(peer)

@@ -16,15 +16,16 @@ from typing import Protocol
 import grpc
 
 from libs.chunks.errors import TierError
-from libs.chunks.local import DirectoryCounts, LocalDirectory
-from libs.chunks.memory import HostMemory, MemoryCounts
-from libs.chunks.object_store import Bucket, ObjectStore, ObjectStoreCounts
-from libs.chunks.peer import PeerClient, PeerCounts
-from libs.chunks.tier import Source
+from libs.chunks.tiers.base import Source
+from libs.chunks.tiers.object_store import ObjectStoreCounts, ObjectStoreTier
+from libs.chunks.tiers.peer import PeerClient, PeerCounts
+from libs.chunks.tiers.ram import RamCounts, RamTier
+from libs.chunks.tiers.ssd import SsdCounts, SsdTier
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier
+from libs.s3.client import S3Config
 from libs.service.errors import StartError
 from libs.supervision import spawn
 from services.worker.handlers import MemoryResidency, PageLeases
@@ -75,7 +76,7 @@ class StorageSettings:
     sent to peers at a time. `bucket_wait_s`: how long to wait at start for the object store.
     """
 
-    bucket: Bucket
+    bucket: S3Config
     directory: DirectorySettings | None
     restore: RestoreSettings = field(default_factory=RestoreSettings)
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
@@ -90,8 +91,8 @@ class StorageSettings:
 class StorageCounts:
     """For the metrics endpoint; each is exported under its own name."""
 
-    memory: MemoryCounts | None
-    directory: DirectoryCounts | None
+    memory: RamCounts | None
+    directory: SsdCounts | None
     peers: PeerCounts
     serving: ServeCounts
     store: ObjectStoreCounts
@@ -166,9 +167,9 @@ async def open_storage(
     _check_staging(settings.checkpoint.staging_bytes, layout)
     restore_counts, metrics = RestoreCounts(), CheckpointMetrics()
     facts = CatalogFacts(catalog, settings.checkpoint.catalog_timeout_s)
-    store = ObjectStore(settings.bucket, connections=settings.connections)
+    store = ObjectStoreTier(settings.bucket, connections=settings.connections)
     told = _Told()
-    local: LocalDirectory | None = None
+    local: SsdTier | None = None
     try:
         await asyncio.to_thread(_reach, store, settings.bucket_wait_s)
         if settings.directory is not None:
@@ -187,11 +188,11 @@ async def open_storage(
     if local is not None:
         directory = local
         reporter = ReplicaReporter(
-            facts, local.node, lambda key: directory.find(key.fingerprint, key.owner, key.hash, key.group)
+            facts, local.volume_id, lambda key: directory.find(key.fingerprint, key.owner, key.hash, key.group)
         )
         told.reporter = reporter
         promoter = Promoter(catalog, local, memory, store, reporter, settings.promoter, placement)
-    node = "" if local is None else local.node
+    node = "" if local is None else local.volume_id
     client = PeerClient(open_peer, limit=settings.restore.fetch_bytes)
     book = PeerBook(catalog, client, node)
     capturer = Capturer(kv, layout, leases, KeptObjects(memory, local))
@@ -268,32 +269,30 @@ class _Told:
             self.reporter.gone(key)
 
 
-def _reach(store: ObjectStore, within: float) -> None:
-    store.check_until(within)
+def _reach(store: ObjectStoreTier, within: float) -> None:
+    store.wait_until_reachable(within)
     with suppress(TierError):  # a price that is guessed is better than no worker
         store.probe()
 
 
-def _open_memory(cap: int, below: LocalDirectory | ObjectStore, journal: MemoryJournal) -> HostMemory:
+def _open_memory(cap: int, below: SsdTier | ObjectStoreTier, journal: MemoryJournal) -> RamTier:
     def here(key: ObjectKey) -> None:
         journal.here(memory, key)
 
-    memory = HostMemory(
-        cap, reload_ms=lambda size: below.meter.price().ms(size), on_here=here, on_gone=journal.gone
+    memory = RamTier(
+        cap, reload_ms=lambda size: below.meter.estimate().predict_ms(size), on_added=here, on_removed=journal.gone
     )  # fmt: skip
     memory.probe()
     return memory
 
 
-def _open_directory(
-    settings: DirectorySettings, store: ObjectStore, gone: Callable[[ObjectKey], None]
-) -> LocalDirectory:
-    local = LocalDirectory(
+def _open_directory(settings: DirectorySettings, store: ObjectStoreTier, gone: Callable[[ObjectKey], None]) -> SsdTier:
+    local = SsdTier(
         settings.path,
         cap=settings.cap,
         keep_free=settings.keep_free,
-        reload_ms=lambda size: store.meter.price().ms(size),
-        on_gone=gone,
+        reload_ms=lambda size: store.meter.estimate().predict_ms(size),
+        on_removed=gone,
     )
     with suppress(OSError):  # a full disk: the price stays a guess
         local.probe()

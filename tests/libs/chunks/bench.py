@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from libs.chunks.tier import Source, Tier
+from libs.chunks.tiers.base import Source, Tier
 from libs.continuation.keys import ObjectKey
 
 

@@ -17,14 +17,14 @@ import pytest
 from libs.chunks.errors import (
     AbortedError,
     MissingObjectError,
-    OtherObjectError,
-    SlowTierError,
+    SizeMismatchError,
     TierClosedError,
     TierFullError,
+    TierTimeoutError,
 )
-from libs.chunks.memory import HostMemory
-from libs.chunks.tier import Transfer, Wanted
-from libs.chunks.verified import open_verified
+from libs.chunks.tiers.base import ExpectedObject, Transfer
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.verification import open_verified
 from libs.continuation.errors import ObjectError, TokenMismatchError
 from libs.continuation.objects import EncodedObject
 from tests.libs.chunks.bench import Bench
@@ -33,7 +33,7 @@ from tests.libs.chunks.samples import sample
 SEEDS = itertools.count(1)
 WITHIN = 10.0
 
-Made = tuple[EncodedObject, Wanted]
+Made = tuple[EncodedObject, ExpectedObject]
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def made() -> Made:
 
 
 def stored(bench: Bench, made: EncodedObject):
-    return bench.keeper.put(made.key, made.parts, within=WITHIN)
+    return bench.keeper.put(made.key, made.parts, timeout_s=WITHIN)
 
 
 def flipped(data: bytes) -> bytes:
@@ -53,10 +53,10 @@ def flipped(data: bytes) -> bytes:
 def test_what_is_put_comes_back_verified(bench, made):
     encoded, wanted = made
     assert stored(bench, encoded).created
-    with open_verified(bench.source, wanted, within=WITHIN).view as view:
+    with open_verified(bench.source, wanted, timeout_s=WITHIN).view as view:
         assert bytes(view.data) == encoded.to_bytes()
         assert view.token_ids().tolist() == list(wanted.tokens)
-    found = bench.source.stat(encoded.key, within=WITHIN)
+    found = bench.source.stat(encoded.key, timeout_s=WITHIN)
     assert found is not None and found.size == encoded.size
 
 
@@ -64,10 +64,10 @@ def test_put_leaves_an_existing_object_alone(bench, made):
     """Keys end in the content id; whoever comes second with anything under the same key changes nothing."""
     encoded, wanted = made
     first = stored(bench, encoded)
-    again = bench.keeper.put(encoded.key, [memoryview(bytes(encoded.size))], within=WITHIN)
+    again = bench.keeper.put(encoded.key, [memoryview(bytes(encoded.size))], timeout_s=WITHIN)
     assert first.created and not again.created
     assert (first.size, first.etag) == (again.size, again.etag)
-    opened = open_verified(bench.source, wanted, within=WITHIN)
+    opened = open_verified(bench.source, wanted, timeout_s=WITHIN)
     assert bytes(opened.view.data) == encoded.to_bytes()
     opened.release()
 
@@ -81,30 +81,30 @@ def test_one_of_many_writers_creates(bench, made):
     for thread in threads:
         thread.join(20)
     assert [result.created for result in results].count(True) == 1 and len(results) == 6
-    open_verified(bench.source, wanted, within=WITHIN).release()
+    open_verified(bench.source, wanted, timeout_s=WITHIN).release()
 
 
 def test_missing_is_missing(bench, made):
     _, wanted = made
-    assert bench.source.stat(wanted.key, within=WITHIN) is None
+    assert bench.source.stat(wanted.key, timeout_s=WITHIN) is None
     with pytest.raises(MissingObjectError):
-        open_verified(bench.source, wanted, within=WITHIN)
+        open_verified(bench.source, wanted, timeout_s=WITHIN)
 
 
 def test_removed_is_gone_but_held_bytes_stay(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
-    opened = open_verified(bench.source, wanted, within=WITHIN)
-    bench.keeper.remove(wanted.key, within=WITHIN)
-    bench.keeper.remove(wanted.key, within=WITHIN)
+    opened = open_verified(bench.source, wanted, timeout_s=WITHIN)
+    bench.keeper.remove(wanted.key, timeout_s=WITHIN)
+    bench.keeper.remove(wanted.key, timeout_s=WITHIN)
     # Compared apart: where CI is set, pytest spells out how so many bytes differ, for minutes.
     unchanged = bytes(opened.view.data) == encoded.to_bytes()
     assert unchanged
     with pytest.raises(MissingObjectError):
-        open_verified(bench.source, wanted, within=WITHIN)
+        open_verified(bench.source, wanted, timeout_s=WITHIN)
     opened.release()
     opened.release()
-    assert bench.source.stat(wanted.key, within=WITHIN) is None
+    assert bench.source.stat(wanted.key, timeout_s=WITHIN) is None
     assert stored(bench, encoded).created
 
 
@@ -124,41 +124,41 @@ def test_damage_is_found_counted_and_never_served(bench, made, damage):
     stored(bench, encoded)
     bench.bend(encoded.key, bent)
     before = bench.damaged()
-    with pytest.raises((ObjectError, OtherObjectError)) as caught:
-        open_verified(bench.source, wanted, within=WITHIN)
+    with pytest.raises((ObjectError, SizeMismatchError)) as caught:
+        open_verified(bench.source, wanted, timeout_s=WITHIN)
     # Something of another size is refused before it is read where the medium tells; else its bytes are found damaged.
     assert bench.damaged() == before + isinstance(caught.value, ObjectError)
-    with pytest.raises(MissingObjectError if bench.aside else (ObjectError, OtherObjectError)):
-        open_verified(bench.source, wanted, within=WITHIN)
+    with pytest.raises(MissingObjectError if bench.aside else (ObjectError, SizeMismatchError)):
+        open_verified(bench.source, wanted, timeout_s=WITHIN)
     if bench.aside:
         assert stored(bench, encoded).created  # a good copy may take its place
-        open_verified(bench.source, wanted, within=WITHIN).release()
+        open_verified(bench.source, wanted, timeout_s=WITHIN).release()
 
 
 def test_other_tokens_under_one_hash_are_refused(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
-    wrong = Wanted(wanted.metadata, wanted.group, wanted.content, [*wanted.tokens[:-1], wanted.tokens[-1] ^ 1])
+    wrong = ExpectedObject(wanted.metadata, wanted.group, wanted.content, [*wanted.tokens[:-1], wanted.tokens[-1] ^ 1])
     with pytest.raises(TokenMismatchError):
-        open_verified(bench.source, wrong, within=WITHIN)
+        open_verified(bench.source, wrong, timeout_s=WITHIN)
 
 
 def test_other_tokens_are_refused_also_by_bytes_verified_before(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
-    open_verified(bench.source, wanted, within=WITHIN).release()
-    wrong = Wanted(wanted.metadata, wanted.group, wanted.content, [*wanted.tokens[:-1], wanted.tokens[-1] ^ 1])
+    open_verified(bench.source, wanted, timeout_s=WITHIN).release()
+    wrong = ExpectedObject(wanted.metadata, wanted.group, wanted.content, [*wanted.tokens[:-1], wanted.tokens[-1] ^ 1])
     with pytest.raises(TokenMismatchError):
-        open_verified(bench.source, wrong, within=WITHIN)
+        open_verified(bench.source, wrong, timeout_s=WITHIN)
 
 
 def test_damage_after_verification_is_found_too(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
-    open_verified(bench.source, wanted, within=WITHIN).release()
+    open_verified(bench.source, wanted, timeout_s=WITHIN).release()
     bench.bend(encoded.key, flipped(encoded.to_bytes()))
     with pytest.raises(ObjectError):
-        open_verified(bench.source, wanted, within=WITHIN)
+        open_verified(bench.source, wanted, timeout_s=WITHIN)
 
 
 def test_many_readers_each_get_their_own(bench):
@@ -172,7 +172,7 @@ def test_many_readers_each_get_their_own(bench):
         try:
             for _ in range(6):
                 encoded, wanted = draw.choice(objects)
-                opened = open_verified(bench.source, wanted, within=WITHIN)
+                opened = open_verified(bench.source, wanted, timeout_s=WITHIN)
                 assert bytes(opened.view.data) == encoded.to_bytes()
                 opened.release()
         except BaseException as error:
@@ -196,7 +196,7 @@ def test_reading_while_writing_finds_nothing_or_the_whole(bench, made):
         try:
             while not done.is_set():
                 try:
-                    open_verified(bench.source, wanted, within=WITHIN).release()
+                    open_verified(bench.source, wanted, timeout_s=WITHIN).release()
                     seen.append(True)
                 except MissingObjectError:
                     seen.append(False)
@@ -208,7 +208,7 @@ def test_reading_while_writing_finds_nothing_or_the_whole(bench, made):
     try:
         for _ in range(5):
             stored(bench, encoded)
-            bench.keeper.remove(encoded.key, within=WITHIN)
+            bench.keeper.remove(encoded.key, timeout_s=WITHIN)
     finally:
         done.set()
         reader.join(20)
@@ -221,15 +221,15 @@ def test_aborted(bench, made):
     transfer = Transfer()
     transfer.set()
     with pytest.raises(AbortedError):
-        bench.source.get(wanted.key, wanted.size, within=WITHIN, abort=transfer)
+        bench.source.get(wanted.key, wanted.size, timeout_s=WITHIN, abort=transfer)
 
 
 def test_what_has_moved_is_counted(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
     transfer = Transfer()
-    open_verified(bench.source, wanted, within=WITHIN, abort=transfer).release()
-    assert transfer.moved == encoded.size
+    open_verified(bench.source, wanted, timeout_s=WITHIN, abort=transfer).release()
+    assert transfer.received_bytes == encoded.size
 
 
 def test_no_time_left_is_an_answer_too(bench, made):
@@ -237,22 +237,22 @@ def test_no_time_left_is_an_answer_too(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
     started = time.monotonic()
-    with suppress(SlowTierError):
-        open_verified(bench.source, wanted, within=1e-6).release()
+    with suppress(TierTimeoutError):
+        open_verified(bench.source, wanted, timeout_s=1e-6).release()
     assert time.monotonic() - started < 5.0
 
 
 def test_reading_is_priced(bench, made):
     encoded, wanted = made
     stored(bench, encoded)
-    before = bench.source.meter.price().samples
-    open_verified(bench.source, wanted, within=WITHIN).release()
-    assert bench.source.meter.price().samples > before
+    before = bench.source.meter.estimate().samples
+    open_verified(bench.source, wanted, timeout_s=WITHIN).release()
+    assert bench.source.meter.estimate().samples > before
 
 
 def test_probe_measures(bench):
     bench.source.probe()
-    price = bench.source.meter.price()
+    price = bench.source.meter.estimate()
     assert price.samples >= 1 and 0 < price.latency_ms < 1_000 and 100 < price.bytes_per_ms < 1e9
 
 
@@ -262,8 +262,8 @@ def test_closed(bench, made):
     bench.source.close()
     bench.source.close()
     calls = [
-        lambda: bench.source.get(wanted.key, wanted.size, within=1),
-        lambda: bench.source.stat(wanted.key, within=1),
+        lambda: bench.source.get(wanted.key, wanted.size, timeout_s=1),
+        lambda: bench.source.stat(wanted.key, timeout_s=1),
     ]
     if bench.keeper is bench.source:
         calls.append(lambda: stored(bench, encoded))
@@ -282,7 +282,7 @@ def test_the_budget_is_exact_also_after_restarts(capped):
     for round_ in range(3):
         for seed in range(8):
             encoded, _ = sample(30_000 + 8 * round_ + seed)
-            tier.put(encoded.key, encoded.parts, within=WITHIN)
+            tier.put(encoded.key, encoded.parts, timeout_s=WITHIN)
             assert tier.used == len(tier.objects()) * size <= cap
         there = tier.objects()
         tier = capped(cap)
@@ -296,18 +296,18 @@ def test_what_is_leased_stays_and_counts(capped):
     size = objects[0][0].size
     tier = capped(2 * size)
     for encoded, _ in objects[:2]:
-        tier.put(encoded.key, encoded.parts, within=WITHIN)
-    held = [open_verified(tier, wanted, within=WITHIN) for _, wanted in objects[:2]]
+        tier.put(encoded.key, encoded.parts, timeout_s=WITHIN)
+    held = [open_verified(tier, wanted, timeout_s=WITHIN) for _, wanted in objects[:2]]
     with pytest.raises(TierFullError):
-        tier.put(objects[2][0].key, objects[2][0].parts, within=WITHIN)
+        tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=WITHIN)
     # Removed, but still being read: its bytes are there and count.
-    tier.remove(objects[0][0].key, within=WITHIN)
+    tier.remove(objects[0][0].key, timeout_s=WITHIN)
     assert tier.used == 2 * size and bytes(held[0].view.data) == objects[0][0].to_bytes()
     with pytest.raises(TierFullError):
-        tier.put(objects[2][0].key, objects[2][0].parts, within=WITHIN)
+        tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=WITHIN)
     held[0].release()
     assert tier.used == size
-    tier.put(objects[2][0].key, objects[2][0].parts, within=WITHIN)
+    tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=WITHIN)
     assert tier.used == 2 * size and bytes(held[1].view.data) == objects[1][0].to_bytes()
     held[1].release()
     assert tier.counts.leases == 0
@@ -317,19 +317,19 @@ def test_what_was_used_outlives_what_was_not(capped):
     objects = [sample(50_000 + seed) for seed in range(4)]
     tier = capped(3 * objects[0][0].size)
     for encoded, _ in objects[:3]:
-        tier.put(encoded.key, encoded.parts, within=WITHIN)
+        tier.put(encoded.key, encoded.parts, timeout_s=WITHIN)
     for _, wanted in (objects[0], objects[2]):
-        open_verified(tier, wanted, within=WITHIN).release()
-    tier.put(objects[3][0].key, objects[3][0].parts, within=WITHIN)
+        open_verified(tier, wanted, timeout_s=WITHIN).release()
+    tier.put(objects[3][0].key, objects[3][0].parts, timeout_s=WITHIN)
     assert set(tier.objects()) == {objects[index][0].key for index in (0, 2, 3)}
 
 
 def test_larger_than_the_budget_is_refused_and_evicts_nothing(capped):
     small, large = sample(60_000, tokens=range(16)), sample(60_001)
     tier = capped(large[0].size - 1)
-    tier.put(small[0].key, small[0].parts, within=WITHIN)
+    tier.put(small[0].key, small[0].parts, timeout_s=WITHIN)
     with pytest.raises(TierFullError):
-        tier.put(large[0].key, large[0].parts, within=WITHIN)
+        tier.put(large[0].key, large[0].parts, timeout_s=WITHIN)
     assert tier.objects() == (small[0].key,)
 
 
@@ -341,9 +341,9 @@ def test_reading_while_evicting_and_writing(capped):
     failures: list[BaseException] = []
 
     def store(encoded: EncodedObject, adopt: bool) -> bool:
-        if adopt and isinstance(tier, HostMemory):
+        if adopt and isinstance(tier, RamTier):
             return tier.adopt(encoded.key, memoryview(bytearray(encoded.to_bytes())), verified=True).created
-        return tier.put(encoded.key, encoded.parts, within=WITHIN).created
+        return tier.put(encoded.key, encoded.parts, timeout_s=WITHIN).created
 
     def work(seed: int) -> None:
         draw = random.Random(seed)
@@ -354,7 +354,7 @@ def test_reading_while_evicting_and_writing(capped):
                     if draw.random() < 0.5:
                         seen["created"] += store(encoded, draw.random() < 0.5)
                     else:
-                        opened = open_verified(tier, wanted, within=WITHIN)
+                        opened = open_verified(tier, wanted, timeout_s=WITHIN)
                         assert bytes(opened.view.data) == encoded.to_bytes()
                         opened.release()
                         seen["read"] += 1
@@ -371,5 +371,5 @@ def test_reading_while_evicting_and_writing(capped):
         thread.join(60)
     assert not failures, failures
     assert seen["read"] > 10 and seen["created"] > 4 + 10, "nothing was evicted"
-    assert tier.used == sum(tier.stat(key, within=WITHIN).size for key in tier.objects())
+    assert tier.used == sum(tier.stat(key, timeout_s=WITHIN).size for key in tier.objects())
     assert tier.counts.leases == 0

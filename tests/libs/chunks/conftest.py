@@ -7,10 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.object_store import Bucket, ObjectStore
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.keys import ObjectKey
+from libs.s3.client import S3Config
 from tests.libs.chunks.bench import Bench
 from tests.libs.chunks.peers import ServedPeer
 
@@ -18,8 +19,8 @@ pytest.register_assert_rewrite("tests.libs.chunks.conformance")
 
 
 @pytest.fixture
-def bucket(s3_server) -> Bucket:
-    return Bucket(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
+def bucket(s3_server) -> S3Config:
+    return S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture
@@ -30,35 +31,35 @@ def raw_client(s3_server):
 
 
 @pytest.fixture
-def store(bucket: Bucket) -> Iterator[ObjectStore]:
-    made = ObjectStore(bucket)
+def store(bucket: S3Config) -> Iterator[ObjectStoreTier]:
+    made = ObjectStoreTier(bucket)
     yield made
     made.close()
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Iterator[LocalDirectory]:
-    made = LocalDirectory(tmp_path / "chunks", cap=1 << 30)
+def directory(tmp_path: Path) -> Iterator[SsdTier]:
+    made = SsdTier(tmp_path / "chunks", cap=1 << 30)
     yield made
     made.close()
 
 
 @pytest.fixture
-def memory() -> Iterator[HostMemory]:
-    made = HostMemory(1 << 30)
+def memory() -> Iterator[RamTier]:
+    made = RamTier(1 << 30)
     yield made
     made.close()
 
 
 @pytest.fixture
-def served(directory: LocalDirectory) -> Iterator[ServedPeer]:
+def served(directory: SsdTier) -> Iterator[ServedPeer]:
     """A peer with a chunk directory, behind a real socket, and this side's client."""
     made = ServedPeer(directory)
     yield made
     made.close()
 
 
-def bend_memory(memory: HostMemory, key: ObjectKey, data: bytes) -> None:
+def bend_memory(memory: RamTier, key: ObjectKey, data: bytes) -> None:
     """Other bytes in the object's place, as a stray write would leave them."""
     memory._data[key] = np.frombuffer(bytearray(data), np.uint8).data if data else memoryview(b"")
 
@@ -79,13 +80,13 @@ def bench(request: pytest.FixtureRequest) -> Bench:
     return make[request.param]()
 
 
-def _memory(memory: HostMemory) -> Bench:
+def _memory(memory: RamTier) -> Bench:
     return Bench(
         memory, memory, lambda key, data: bend_memory(memory, key, data), lambda: memory.counts.quarantined, aside=True
     )
 
 
-def _local(directory: LocalDirectory, bend: Callable[[ObjectKey, bytes], None]) -> Bench:
+def _local(directory: SsdTier, bend: Callable[[ObjectKey, bytes], None]) -> Bench:
     return Bench(directory, directory, bend, lambda: directory.counts.quarantined, aside=True)
 
 
@@ -93,7 +94,7 @@ def _peer(served: ServedPeer, bend: Callable[[ObjectKey, bytes], None]) -> Bench
     return Bench(served.peer, served.directory, bend, lambda: served.client.counts.rejected, aside=False)
 
 
-def _store(store: ObjectStore, client) -> Bench:
+def _store(store: ObjectStoreTier, client) -> Bench:
     def bend(key: ObjectKey, data: bytes) -> None:
         client.put_object(store.bucket, key.text, io.BytesIO(data), len(data))
 
@@ -101,14 +102,14 @@ def _store(store: ObjectStore, client) -> Bench:
 
 
 @pytest.fixture(params=["memory", "local"])
-def capped(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[int], HostMemory | LocalDirectory]:
+def capped(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[int], RamTier | SsdTier]:
     """A tier with a byte cap; made again under the same cap it is the same one after a restart."""
-    made: list[HostMemory | LocalDirectory] = []
+    made: list[RamTier | SsdTier] = []
 
-    def open_it(cap: int) -> HostMemory | LocalDirectory:
+    def open_it(cap: int) -> RamTier | SsdTier:
         if made:
             made[-1].close()
-        made.append(HostMemory(cap) if request.param == "memory" else LocalDirectory(tmp_path / "capped", cap=cap))
+        made.append(RamTier(cap) if request.param == "memory" else SsdTier(tmp_path / "capped", cap=cap))
         return made[-1]
 
     request.addfinalizer(lambda: made and made[-1].close())

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.peer import Peer, PeerClient
+from libs.chunks.tiers.peer import Peer, PeerClient
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.contracts.segue.v1 import worker_pb2_grpc
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
@@ -52,7 +52,7 @@ class ServedPeer:
     """`peer` is the source; `directory` and `memory` are what it serves."""
 
     def __init__(
-        self, directory: LocalDirectory | None, memory: HostMemory | None = None, *, streams: int = 8, calls: int = 8
+        self, directory: SsdTier | None, memory: RamTier | None = None, *, streams: int = 8, calls: int = 8
     ) -> None:
         self.directory, self.memory = directory, memory
         self.there, self.here = Loop(), Loop()

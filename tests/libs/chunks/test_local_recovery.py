@@ -13,15 +13,15 @@ from unittest.mock import Mock
 import pytest
 
 from libs.chunks.errors import DirectoryError, DirectoryInUseError, MissingObjectError
-from libs.chunks.local import LocalDirectory
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.errors import ContentMismatchError
 from libs.continuation.keys import ObjectKey
 from tests.libs.chunks.samples import sample
 
 
-def put(directory: LocalDirectory, seed: int) -> ObjectKey:
+def put(directory: SsdTier, seed: int) -> ObjectKey:
     encoded, _ = sample(seed)
-    assert directory.put(encoded.key, encoded.parts, within=5).created
+    assert directory.put(encoded.key, encoded.parts, timeout_s=5).created
     return encoded.key
 
 
@@ -40,28 +40,28 @@ def test_a_wiped_directory_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, wipe: Callable[[Path], None], read_first: bool
 ) -> None:
     gone: list[ObjectKey] = []
-    with closing(LocalDirectory(tmp_path, cap=1 << 30, on_gone=gone.append)) as directory:
+    with closing(SsdTier(tmp_path, cap=1 << 30, on_removed=gone.append)) as directory:
         old = [put(directory, seed) for seed in range(3)]
-        held = directory.get(old[0], 0, within=5)
+        held = directory.get(old[0], 0, timeout_s=5)
         wipe(tmp_path)
         if read_first:
             with pytest.raises(MissingObjectError):
-                directory.get(old[1], 0, within=5)
+                directory.get(old[1], 0, timeout_s=5)
             assert gone == old
         new = {put(directory, 0), put(directory, 3)}
         held.release()  # must not remove the new file with the same key
         assert gone == old and set(directory.objects()) == new
         assert len(caplog.records) == 1 and str(tmp_path) in caplog.text
         with pytest.raises(DirectoryInUseError):
-            LocalDirectory(tmp_path, cap=1 << 30)
-    with closing(LocalDirectory(tmp_path, cap=1 << 30)) as restarted:
+            SsdTier(tmp_path, cap=1 << 30)
+    with closing(SsdTier(tmp_path, cap=1 << 30)) as restarted:
         assert (restarted.node, restarted.used, set(restarted.objects())) == (directory.node, directory.used, new)
 
 
 def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> None:
-    with closing(LocalDirectory(tmp_path, cap=1 << 30)) as directory:
+    with closing(SsdTier(tmp_path, cap=1 << 30)) as directory:
         shutil.rmtree(tmp_path)
-        with closing(LocalDirectory(tmp_path, cap=1 << 30)) as other:
+        with closing(SsdTier(tmp_path, cap=1 << 30)) as other:
             with pytest.raises(DirectoryError, match="another process"):
                 put(directory, 0)
             assert (tmp_path / "node").read_text() == other.node
@@ -71,14 +71,14 @@ def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> N
     "calls",
     [
         "os.statvfs", "os.open", "os.writev", "os.fsync", "os.rename", "os.unlink", "os.stat",
-        "os.rename os.unlink", "libs.chunks.local.sync_folder",
+        "os.rename os.unlink", "libs.chunks.tiers.ssd.sync_folder",
     ],
 )  # fmt: skip
 def test_disk_errors_are_tier_errors_and_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, calls: str
 ) -> None:
     failing = Mock(side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
-    with closing(LocalDirectory(tmp_path, cap=1 << 30)) as directory:
+    with closing(SsdTier(tmp_path, cap=1 << 30)) as directory:
         removed, damaged = put(directory, 0), put(directory, 1)
         with pytest.MonkeyPatch.context() as patch:
             for call in calls.split():
@@ -86,7 +86,7 @@ def test_disk_errors_are_tier_errors_and_logged_once(
             for seed in (2, 3):
                 with suppress(DirectoryError):
                     put(directory, seed)
-            directory.remove(removed, within=5)
+            directory.remove(removed, timeout_s=5)
             directory.reject(damaged, Mock(reason=ContentMismatchError.reason))
         assert failing.called and directory.counts.io_errors
         assert len(caplog.records) == 1

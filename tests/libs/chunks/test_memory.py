@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from libs.chunks.errors import MissingObjectError, TierFullError
-from libs.chunks.memory import HostMemory, _sum
-from libs.chunks.verified import open_verified
+from libs.chunks.tiers.ram import RamTier, _sum
+from libs.chunks.verification import open_verified
 from libs.continuation.errors import ContentMismatchError
 from tests.libs.chunks.samples import sample
 
@@ -23,11 +23,11 @@ def owned(encoded) -> memoryview:
 def test_adopting_copies_nothing_and_needs_no_second_check() -> None:
     encoded, wanted = sample(1)
     data = owned(encoded)
-    memory = HostMemory(1 << 20)
+    memory = RamTier(1 << 20)
     assert memory.adopt(encoded.key, data, verified=True).created
-    opened = open_verified(memory, wanted, within=1)
-    assert not opened.fresh
-    at = np.frombuffer(opened.held.data, np.uint8).ctypes.data
+    opened = open_verified(memory, wanted, timeout_s=1)
+    assert not opened.hashed
+    at = np.frombuffer(opened.buffer.data, np.uint8).ctypes.data
     assert at == np.frombuffer(data, np.uint8).ctypes.data
     assert not memory.adopt(encoded.key, owned(encoded), verified=True).created
     assert memory.used == encoded.size
@@ -36,9 +36,9 @@ def test_adopting_copies_nothing_and_needs_no_second_check() -> None:
 
 def test_what_was_adopted_unseen_is_checked_once() -> None:
     encoded, wanted = sample(2)
-    memory = HostMemory(1 << 20)
+    memory = RamTier(1 << 20)
     memory.adopt(encoded.key, owned(encoded), verified=False)
-    first, again = (open_verified(memory, wanted, within=1) for _ in range(2))
+    first, again = (open_verified(memory, wanted, timeout_s=1) for _ in range(2))
     assert first.fresh and not again.fresh
     first.release()
     again.release()
@@ -55,15 +55,15 @@ def test_the_sum_tells_every_single_bit(data: bytes, draw: st.DataObject) -> Non
 def test_it_tells_what_came_and_went() -> None:
     news: list[tuple[str, str]] = []
     made = [sample(seed) for seed in range(3)]
-    memory = HostMemory(
+    memory = RamTier(
         2 * made[0][0].size,
-        on_here=lambda key: news.append(("here", key.hash)),
-        on_gone=lambda key: news.append(("gone", key.hash)),
+        on_added=lambda key: news.append(("here", key.hash)),
+        on_removed=lambda key: news.append(("gone", key.hash)),
     )
     for encoded, _ in made:
-        memory.put(encoded.key, encoded.parts, within=1)
+        memory.put(encoded.key, encoded.parts, timeout_s=1)
     memory.reject(made[2][0].key, ContentMismatchError("damaged"))
-    memory.remove(made[1][0].key, within=1)
+    memory.remove(made[1][0].key, timeout_s=1)
     names = [encoded.key.hash for encoded, _ in made]
     assert news == [
         ("here", names[0]), ("here", names[1]), ("gone", names[0]), ("here", names[2]), ("gone", names[2]),
@@ -79,8 +79,8 @@ class MemoryBooks(RuleBasedStateMachine):
     @initialize(cap=st.integers(20_000, 300_000))
     def start(self, cap: int) -> None:
         self.here: set[str] = set()
-        self.memory = HostMemory(
-            cap, on_here=lambda key: self.here.add(key.hash), on_gone=lambda key: self.here.discard(key.hash)
+        self.memory = RamTier(
+            cap, on_added=lambda key: self.here.add(key.hash), on_removed=lambda key: self.here.discard(key.hash)
         )
         self.held: list[tuple[bytes, object]] = []
 
@@ -91,7 +91,7 @@ class MemoryBooks(RuleBasedStateMachine):
             if adopt:
                 self.memory.adopt(encoded.key, owned(encoded), verified=True)
             else:
-                self.memory.put(encoded.key, encoded.parts, within=1)
+                self.memory.put(encoded.key, encoded.parts, timeout_s=1)
             assert self.memory.holds(encoded.key)
         except TierFullError:
             assert encoded.size > self.memory.cap or self.held
@@ -100,7 +100,7 @@ class MemoryBooks(RuleBasedStateMachine):
     def lease(self, which: int) -> None:
         encoded, wanted = self.MADE[which]
         try:
-            self.held.append((encoded.to_bytes(), open_verified(self.memory, wanted, within=1)))
+            self.held.append((encoded.to_bytes(), open_verified(self.memory, wanted, timeout_s=1)))
         except MissingObjectError:
             assert not self.memory.holds(encoded.key)
 
@@ -115,7 +115,7 @@ class MemoryBooks(RuleBasedStateMachine):
         if damaged:
             self.memory.reject(key, ContentMismatchError("damaged"))
         else:
-            self.memory.remove(key, within=1)
+            self.memory.remove(key, timeout_s=1)
         assert not self.memory.holds(key)
 
     @invariant()
@@ -123,7 +123,7 @@ class MemoryBooks(RuleBasedStateMachine):
         if not hasattr(self, "memory"):
             return
         memory = self.memory
-        counted = sum(memory.stat(key, within=1).size for key in memory.objects())
+        counted = sum(memory.stat(key, timeout_s=1).size for key in memory.objects())
         assert counted <= memory.used <= memory.cap
         assert memory.used == counted or self.held
         assert memory.counts.used_bytes == memory.used and memory.counts.leases == len(self.held)

@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.chunks.patience import Patience
+from libs.chunks.hedging import HedgeDelay
 
 
 def test_before_anything_is_measured_it_waits_a_few_expectations() -> None:
-    assert Patience(floor_ms=1.0).delay_ms(50.0) == 200.0
+    assert HedgeDelay(floor_ms=1.0).delay_ms(50.0) == 200.0
 
 
 def test_it_waits_as_long_as_nearly_all_of_late() -> None:
-    patience = Patience(floor_ms=1.0)
+    patience = HedgeDelay(floor_ms=1.0)
     for index in range(64):
         patience.observe(10.0, 60.0 if index % 32 == 31 else 10.0)
     assert patience.delay_ms(10.0) == pytest.approx(20.0)  # the few outliers are what hedging is for
@@ -29,7 +29,7 @@ def test_it_waits_as_long_as_nearly_all_of_late() -> None:
     floor=st.floats(1, 100),
 )
 def test_it_is_bounded_and_never_below_twice_the_expectation_but_for_the_bound(ratios, expected, floor) -> None:
-    patience = Patience(floor_ms=floor, most_ms=1_000.0)
+    patience = HedgeDelay(floor_ms=floor, most_ms=1_000.0)
     for one, took in ratios:
         patience.observe(one, took)
     delay = patience.delay_ms(expected)

@@ -13,18 +13,18 @@ from libs.chunks.errors import (
     AbortedError,
     BusyPeerError,
     MissingObjectError,
-    OtherObjectError,
     ServerFailedError,
-    SlowTierError,
+    SizeMismatchError,
     StaleEpochError,
     TierError,
+    TierTimeoutError,
     UnreachableError,
 )
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.peer import PIECE_BYTES
-from libs.chunks.tier import Transfer
-from libs.chunks.verified import open_verified
+from libs.chunks.tiers.base import Transfer
+from libs.chunks.tiers.peer import PIECE_BYTES
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
+from libs.chunks.verification import open_verified
 from libs.continuation.layout import LayerGroup
 from libs.contracts.segue.v1 import worker_pb2 as pb
 from libs.contracts.segue.v1 import worker_pb2_grpc
@@ -39,9 +39,9 @@ LARGE = LayerGroup(None, 1, 256, "float32", tuple(range(6)))
 
 
 @pytest.fixture
-def large(directory: LocalDirectory):
+def large(directory: SsdTier):
     encoded, wanted = sample(time.monotonic_ns(), group=LARGE)
-    directory.put(encoded.key, encoded.parts, within=10)
+    directory.put(encoded.key, encoded.parts, timeout_s=10)
     return encoded, wanted
 
 
@@ -52,7 +52,7 @@ def link(served: ServedPeer) -> Iterator[Link]:
     made.close()
 
 
-def until(condition: Callable[[], bool], within: float = 10.0) -> None:
+def until(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
     give_up = time.monotonic() + within
     while not condition():
         assert time.monotonic() < give_up, "it does not come about"
@@ -82,7 +82,7 @@ def test_pieces_are_at_most_1_mib_and_make_up_the_whole(served: ServedPeer, larg
     pieces = served.here.run(ask())
     assert len(pieces) == 4 and max(len(piece.data) for piece in pieces) == PIECE_BYTES
     assert b"".join(piece.data for piece in pieces) == encoded.to_bytes()
-    opened = open_verified(served.peer, wanted, within=10)
+    opened = open_verified(served.peer, wanted, timeout_s=10)
     assert bytes(opened.view.data) == encoded.to_bytes()
     assert served.client.counts.read_bytes == encoded.size == served.chunks.counts.served_bytes - encoded.size
     opened.release()
@@ -91,36 +91,36 @@ def test_pieces_are_at_most_1_mib_and_make_up_the_whole(served: ServedPeer, larg
 def test_a_stale_epoch_is_refused_with_its_own_error(served: ServedPeer, large) -> None:
     stale = served.at(served.server.target, EPOCH - 1)
     with pytest.raises(StaleEpochError, match=str(EPOCH)):
-        open_verified(stale, large[1], within=5)
+        open_verified(stale, large[1], timeout_s=5)
     with pytest.raises(StaleEpochError):
-        stale.stat(large[1].key, within=5)
+        stale.stat(large[1].key, timeout_s=5)
     assert served.client.counts.stale == 2 and served.chunks.counts.served_bytes == 0
 
 
 def test_a_successor_at_the_same_address_is_not_taken_for_it(served: ServedPeer, large) -> None:
-    open_verified(served.peer, large[1], within=5).release()
+    open_verified(served.peer, large[1], timeout_s=5).release()
     served.servicer.epoch = EPOCH + 1
     with pytest.raises(StaleEpochError):
-        open_verified(served.peer, large[1], within=5)
-    open_verified(served.at(served.server.target, EPOCH + 1), large[1], within=5).release()
+        open_verified(served.peer, large[1], timeout_s=5)
+    open_verified(served.at(served.server.target, EPOCH + 1), large[1], timeout_s=5).release()
 
 
 def test_channels_are_used_again(served: ServedPeer, large) -> None:
     for _ in range(3):
-        open_verified(served.at(served.server.target), large[1], within=5).release()
-        served.peer.stat(large[1].key, within=5)
+        open_verified(served.at(served.server.target), large[1], timeout_s=5).release()
+        served.peer.stat(large[1].key, timeout_s=5)
     assert served.opened == [served.server.target]
 
 
-def test_what_lies_in_memory_comes_from_there(directory: LocalDirectory) -> None:
-    memory = HostMemory(1 << 24)
+def test_what_lies_in_memory_comes_from_there(directory: SsdTier) -> None:
+    memory = RamTier(1 << 24)
     served = ServedPeer(directory, memory)
     encoded, wanted = sample(time.monotonic_ns(), group=LARGE)
     try:
         with pytest.raises(MissingObjectError):
-            open_verified(served.peer, wanted, within=5)
-        memory.put(encoded.key, encoded.parts, within=5)
-        open_verified(served.peer, wanted, within=5).release()
+            open_verified(served.peer, wanted, timeout_s=5)
+        memory.put(encoded.key, encoded.parts, timeout_s=5)
+        open_verified(served.peer, wanted, timeout_s=5).release()
         assert memory.counts.read_bytes == encoded.size and directory.counts.read_bytes == 0
         until(lambda: memory.counts.leases == 0)
         assert served.chunks.counts.served == 1 and served.chunks.counts.missing == 1
@@ -129,14 +129,14 @@ def test_what_lies_in_memory_comes_from_there(directory: LocalDirectory) -> None
 
 
 @pytest.mark.parametrize("medium", ["memory", "directory"])
-def test_no_byte_from_what_was_given_to_another(directory: LocalDirectory, medium: str) -> None:
+def test_no_byte_from_what_was_given_to_another(directory: SsdTier, medium: str) -> None:
     """Taken out in the middle of being sent, its room wanted by another: the lease holds until the last piece."""
-    memory = HostMemory(1 << 22)
+    memory = RamTier(1 << 22)
     served = ServedPeer(directory if medium == "directory" else None, memory if medium == "memory" else None)
     tier = directory if medium == "directory" else memory
     encoded, wanted = sample(time.monotonic_ns(), group=LARGE)
     other, _ = sample(time.monotonic_ns() + 1, group=LARGE)
-    tier.put(encoded.key, encoded.parts, within=5)
+    tier.put(encoded.key, encoded.parts, timeout_s=5)
     key = wanted.key
     request = pb.FetchChunkRequest(
         fingerprint=key.fingerprint, owner=key.owner, hash=key.hash, group=key.group, content_id=key.content_id
@@ -145,9 +145,9 @@ def test_no_byte_from_what_was_given_to_another(directory: LocalDirectory, mediu
     async def read() -> bytes:
         pieces = served.chunks.open(request)
         data = [(await anext(pieces)).data]
-        tier.remove(key, within=5)
+        tier.remove(key, timeout_s=5)
         try:
-            tier.put(other.key, other.parts, within=5)
+            tier.put(other.key, other.parts, timeout_s=5)
         except TierError:
             assert medium == "memory"  # its room is not given away before the lease ends
         data += [piece.data async for piece in pieces]
@@ -156,12 +156,12 @@ def test_no_byte_from_what_was_given_to_another(directory: LocalDirectory, mediu
     try:
         assert served.there.run(read()) == encoded.to_bytes()
         assert tier.counts.leases == 0
-        tier.put(other.key, other.parts, within=5)
+        tier.put(other.key, other.parts, timeout_s=5)
     finally:
         served.close()
 
 
-def test_as_many_as_may_be_and_no_more(directory: LocalDirectory, large) -> None:
+def test_as_many_as_may_be_and_no_more(directory: SsdTier, large) -> None:
     served = ServedPeer(directory, streams=1)
     key = large[1].key
     request = pb.FetchChunkRequest(
@@ -176,10 +176,10 @@ def test_as_many_as_may_be_and_no_more(directory: LocalDirectory, large) -> None
         assert served.there.run(first()) == PIECE_BYTES
         assert served.chunks.counts.streams == 1 and served.chunks.counts.piece_bytes == PIECE_BYTES
         with pytest.raises(BusyPeerError):
-            open_verified(served.peer, large[1], within=5)
+            open_verified(served.peer, large[1], timeout_s=5)
         served.there.run(pieces.aclose())
         assert served.chunks.counts.piece_bytes == served.chunks.counts.streams == 0
-        open_verified(served.peer, large[1], within=5).release()
+        open_verified(served.peer, large[1], timeout_s=5).release()
         counts = served.chunks.counts
         until(lambda: counts.streams == 0)
         assert (counts.refused, counts.cut, counts.served) == (1, 1, 1) and served.client.counts.busy == 1
@@ -187,12 +187,13 @@ def test_as_many_as_may_be_and_no_more(directory: LocalDirectory, large) -> None
         served.close()
 
 
-def test_calls_are_bounded_on_this_side_too(directory: LocalDirectory, large) -> None:
+def test_calls_are_bounded_on_this_side_too(directory: SsdTier, large) -> None:
     served = ServedPeer(directory, calls=2)
     most = 0
     try:
         threads = [
-            threading.Thread(target=lambda: open_verified(served.peer, large[1], within=20).release()) for _ in range(8)
+            threading.Thread(target=lambda: open_verified(served.peer, large[1], timeout_s=20).release())
+            for _ in range(8)
         ]
         for thread in threads:
             thread.start()
@@ -210,7 +211,7 @@ def test_abort_ends_it_on_both_sides(served: ServedPeer, link: Link, large) -> N
     link.do(lambda proxy: proxy.blackhole(directions=DOWN))
     transfer = Transfer()
     threading.Timer(0.1, transfer.set).start()
-    assert took(lambda: open_verified(slow, large[1], within=20, abort=transfer), AbortedError) < 5
+    assert took(lambda: open_verified(slow, large[1], timeout_s=20, abort=transfer), AbortedError) < 5
     until(lambda: served.client.counts.fetching == 0)
     link.do(lambda proxy: proxy.heal())
     link.do(lambda proxy: proxy.reset())
@@ -218,10 +219,12 @@ def test_abort_ends_it_on_both_sides(served: ServedPeer, link: Link, large) -> N
     assert served.directory.counts.leases == 0
 
 
-@pytest.mark.parametrize("within", [0.3, 1.0])
-def test_silence_is_bounded(served: ServedPeer, link: Link, large, within: float) -> None:
+@pytest.mark.parametrize("timeout_s", [0.3, 1.0])
+def test_silence_is_bounded(served: ServedPeer, link: Link, large, timeout_s: float) -> None:
     link.do(lambda proxy: proxy.blackhole(directions=DOWN))
-    assert took(lambda: open_verified(served.at(link.proxy.address), large[1], within=within), SlowTierError) < 4
+    assert (
+        took(lambda: open_verified(served.at(link.proxy.address), large[1], timeout_s=timeout_s), TierTimeoutError) < 4
+    )
     assert served.client.counts.slow == 1
 
 
@@ -229,16 +232,16 @@ def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: Link, large) ->
     cut = served.at(link.proxy.address)
     link.do(lambda proxy: proxy.cut_after(1_500_000, DOWN))
     transfer = Transfer()
-    assert took(lambda: open_verified(cut, large[1], within=10, abort=transfer), UnreachableError) < 10
-    assert transfer.moved < large[0].size
+    assert took(lambda: open_verified(cut, large[1], timeout_s=10, abort=transfer), UnreachableError) < 10
+    assert transfer.received_bytes < large[0].size
     link.do(lambda proxy: proxy.heal())
-    opened = open_verified(cut, large[1], within=10)
+    opened = open_verified(cut, large[1], timeout_s=10)
     assert bytes(opened.view.data) == large[0].to_bytes()
     opened.release()
 
 
 def test_nobody_listens(served: ServedPeer, large) -> None:
-    assert took(lambda: open_verified(served.at("127.0.0.1:9"), large[1], within=2), TierError) < 5
+    assert took(lambda: open_verified(served.at("127.0.0.1:9"), large[1], timeout_s=2), TierError) < 5
     assert served.client.counts.failed + served.client.counts.slow == 1
 
 
@@ -256,7 +259,7 @@ class Lying:
 @pytest.mark.parametrize(
     ("lie", "error"),
     [
-        ("other size", OtherObjectError),
+        ("other size", SizeMismatchError),
         ("gap", ServerFailedError),
         ("too large a piece", ServerFailedError),
         ("too much", ServerFailedError),
@@ -285,4 +288,4 @@ def test_a_peer_that_lies_is_found(served: ServedPeer, large, lie: str, error: t
         }[lie]
     )  # fmt: skip
     with pytest.raises(error):
-        open_verified(served.peer, large[1], within=5)
+        open_verified(served.peer, large[1], timeout_s=5)

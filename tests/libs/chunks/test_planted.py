@@ -8,10 +8,10 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.errors import AbortedError, MissingObjectError, TierClosedError
-from libs.chunks.memory import HostMemory
-from libs.chunks.tier import Held, MemoryHeld, Stored, TierKind, Transfer
+from libs.chunks.tiers.base import ObjectBuffer, OwnedBuffer, StoredObject, TierKind, Transfer
+from libs.chunks.tiers.ram import RamTier
 from tests.libs.chunks import conformance as suite
 from tests.libs.chunks.bench import Bench
 from tests.libs.chunks.samples import sample
@@ -24,9 +24,9 @@ class Plain:
 
     def __init__(self, bug: str = "") -> None:
         self.bug, self.data, self.damaged, self.closed = bug, {}, 0, False
-        self.meter, self.lock = CostMeter(Price(1.0, 1e6)), threading.Lock()
+        self.meter, self.lock = CostMeter(ReadCost(1.0, 1e6)), threading.Lock()
 
-    def get(self, key, size, *, within, abort: Transfer | None = None) -> Held:
+    def get(self, key, size, *, timeout_s, abort: Transfer | None = None) -> ObjectBuffer:
         if self.closed and self.bug != "serves when closed":
             raise TierClosedError("closed", remedy="")
         if abort is not None and abort.is_set() and self.bug != "cannot be aborted":
@@ -36,29 +36,29 @@ class Plain:
                 raise MissingObjectError("missing", remedy="")
             data = self.data[key]
         if abort is not None and self.bug != "counts no bytes":
-            abort.came(len(data))
+            abort.add_received(len(data))
         # A reader's bytes are its own, but for the bug that hands out the buffer itself.
-        held = MemoryHeld(memoryview(data) if self.bug == "held bytes change" else memoryview(bytearray(data)))
+        held = OwnedBuffer(memoryview(data) if self.bug == "held bytes change" else memoryview(bytearray(data)))
         held.verified = self.bug == "trusts anything"
         return held
 
-    def stat(self, key, *, within):
+    def stat(self, key, *, timeout_s):
         if self.closed:
             raise TierClosedError("closed", remedy="")
-        return Stored(len(self.data[key])) if key in self.data else None
+        return StoredObject(len(self.data[key])) if key in self.data else None
 
-    def put(self, key, parts, *, within) -> Stored:
+    def put(self, key, parts, *, timeout_s) -> StoredObject:
         if self.closed:
             raise TierClosedError("closed", remedy="")
         with self.lock:
             if key in self.data and self.bug != "overwrites":
-                return Stored(len(self.data[key]))
+                return StoredObject(len(self.data[key]))
             self.data[key] = bytearray(b"".join(parts))
             if self.bug == "shows half":
                 self.data[key] = self.data[key][: len(self.data[key]) // 2]
-            return Stored(len(self.data[key]), created=self.bug != "never creates")
+            return StoredObject(len(self.data[key]), created=self.bug != "never creates")
 
-    def remove(self, key, *, within) -> None:
+    def remove(self, key, *, timeout_s) -> None:
         with self.lock:
             found = self.data.pop(key, None)
         if found is not None and self.bug == "held bytes change":
@@ -143,7 +143,7 @@ def test_a_bug_about_damage_is_found(bug: str) -> None:
 # --- the budget ---
 
 
-class Overfull(HostMemory):
+class Overfull(RamTier):
     """Forgets what is leased when it makes room."""
 
     def _room(self, key, size):
@@ -154,7 +154,7 @@ class Overfull(HostMemory):
         return super()._room(key, size)
 
 
-class Leaky(HostMemory):
+class Leaky(RamTier):
     """Gives back less than it took."""
 
     def _drop(self, entry) -> None:
@@ -169,7 +169,7 @@ class Leaky(HostMemory):
         (Leaky, suite.test_the_budget_is_exact_also_after_restarts),
     ],
 )
-def test_a_bug_in_the_books_is_found(tier: type[HostMemory], test: Callable) -> None:
-    test(HostMemory)
+def test_a_bug_in_the_books_is_found(tier: type[RamTier], test: Callable) -> None:
+    test(RamTier)
     with pytest.raises((Exception, pytest.fail.Exception)):
         test(tier)

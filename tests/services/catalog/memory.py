@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
+from libs.s3.client import ListedObject, ObjectStat, S3Config, Upload
 from services.catalog.etcd.client import Reads
 from services.catalog.etcd.transaction import (
     MAX_OPERATIONS,
@@ -29,7 +30,6 @@ from services.catalog.etcd.transaction import (
     UnchangedSince,
     prefix_end,
 )
-from services.catalog.store import Listed, Stat, StoreTarget, Upload
 
 Hook = Callable[[], Awaitable[None]]
 
@@ -173,11 +173,11 @@ class MemoryStore:
     objects: dict[str, tuple[bytes, int]]
     now_ms: Callable[[], int]
     hook: Hook = quiet
-    target: StoreTarget = field(default_factory=lambda: StoreTarget("memory", "segue", "", ""))
+    config: S3Config = field(default_factory=lambda: S3Config("memory", "segue", "", ""))
 
-    async def stat(self, key: str) -> Stat | None:
+    async def stat(self, key: str) -> ObjectStat | None:
         await self.hook()
-        return Stat(len(self.objects[key][0]), "etag") if key in self.objects else None
+        return ObjectStat(len(self.objects[key][0]), "etag") if key in self.objects else None
 
     async def read(self, key: str, offset: int = 0, length: int = 0) -> bytes | None:
         await self.hook()
@@ -186,13 +186,13 @@ class MemoryStore:
         body = self.objects[key][0]
         return body[offset : offset + length] if length else body[offset:]
 
-    async def list(self, prefix: str) -> AsyncGenerator[tuple[Listed, ...]]:
+    async def list(self, prefix: str) -> AsyncGenerator[tuple[ListedObject, ...]]:
         after = ""
         while True:
             await self.hook()
             keys = sorted(key for key in self.objects if key.startswith(prefix) and key > after)[:4]
             if keys:
-                yield tuple(Listed(key, len(self.objects[key][0]), self.objects[key][1]) for key in keys)
+                yield tuple(ListedObject(key, len(self.objects[key][0]), self.objects[key][1]) for key in keys)
             if len(keys) < 4:
                 return
             after = keys[-1]

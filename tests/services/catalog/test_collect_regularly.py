@@ -8,10 +8,10 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.errors import StoreUnavailableError
 from services.catalog.etcd.errors import EtcdUnavailableError
 from services.catalog.facts.errors import CollectionLostError, CollectionRunningError
 from services.catalog.gc.regular import collect_regularly
-from services.catalog.store import StoreUnavailableError
 from tests.services.catalog.support.server import until
 
 FAILURES = [

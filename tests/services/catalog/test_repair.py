@@ -10,10 +10,11 @@ import grpc
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import ObjectStat
+from libs.s3.errors import StoreUnavailableError
 from services.catalog.gc.ownership import MARK
 from services.catalog.gc.run import Step
 from services.catalog.server import unix_ms
-from services.catalog.store import Stat, StoreUnavailableError
 from tests.services.catalog.support.server import code
 from tests.services.catalog.test_collect_crash import OTHER_TOKENS, TOKENS, Bed, bed, collecting, free_lock, order
 
@@ -107,7 +108,7 @@ async def test_a_bucket_that_goes_away_meanwhile_proves_nothing(world: Bed, monk
     await world.publish(OTHER_TOKENS)
     store = world.catalog.store
 
-    async def gone(key: str) -> Stat | None:
+    async def gone(key: str) -> ObjectStat | None:
         await asyncio.to_thread(world.client.remove_object, world.bucket, MARK)
         return None
 
@@ -122,7 +123,7 @@ async def test_a_store_that_fails_or_comes_back_is_no_loss(world: Bed, monkeypat
     store, real = world.catalog.store, world.catalog.store.stat
     asked: dict[str, int] = {}
 
-    async def late(key: str) -> Stat | None:
+    async def late(key: str) -> ObjectStat | None:
         asked[key] = asked.get(key, 0) + 1
         return await real(key) if asked[key] > 1 else None
 
@@ -130,7 +131,7 @@ async def test_a_store_that_fails_or_comes_back_is_no_loss(world: Bed, monkeypat
     items, missing, _ = await repaired(world)
     assert not items and len(missing) == 4, "missing once, there when looked at again"
 
-    async def broken(key: str) -> Stat | None:
+    async def broken(key: str) -> ObjectStat | None:
         raise StoreUnavailableError("store:1", "InternalError: try later")
 
     monkeypatch.setattr(store, "stat", broken)

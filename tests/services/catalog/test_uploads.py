@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import Upload
+from libs.s3.errors import StoreDeniedError
 from services.catalog.server import unix_ms
-from services.catalog.store import StoreDeniedError, Upload
-from tests.services.catalog.support.server import RunningCatalog
 from tests.services.catalog.test_collect_crash import HOUR_MS, OTHER_TOKENS, Bed, bed
 
 if TYPE_CHECKING:
@@ -84,21 +83,6 @@ async def test_a_store_that_hides_uploads_does_not_stop_a_collection(
         def denied(*_arguments: object, **_named: object) -> None:
             raise StoreDeniedError("store:1", "AccessDenied")
 
-        monkeypatch.setattr(world.catalog.store._client, "_list_multipart_uploads", denied)
+        monkeypatch.setattr(world.catalog.store._client, "list_uploads", denied)
         items, totals = await collected(world)
         assert not items and (totals.uploads_aborted, totals.uploads_waiting) == (0, 0)
-
-
-async def test_a_page_of_the_listing_is_not_its_end(catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Markers as S3 has them: behind this key, and behind this upload of it."""
-    begun = sorted((f"v1/key-{i // 2}", f"upload-{i}") for i in range(11))
-
-    def page(_bucket: str, *, prefix: str, key_marker: str, upload_id_marker: str, max_uploads: int) -> SimpleNamespace:
-        left = [one for one in begun if one[0].startswith(prefix) and one > (key_marker or "", upload_id_marker or "")]
-        taken = [SimpleNamespace(object_name=key, upload_id=name, initiated_time=None) for key, name in left]
-        return SimpleNamespace(uploads=taken[: min(3, max_uploads)], is_truncated=len(left) > 3)
-
-    monkeypatch.setattr(catalog.store._client, "_list_multipart_uploads", page)
-    pages = [found async for found in catalog.store.uploads("v1/")]
-    assert [(upload.key, upload.upload_id) for found in pages for upload in found] == begun
-    assert [len(found) for found in pages] == [3, 3, 3, 2]

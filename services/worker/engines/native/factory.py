@@ -15,11 +15,11 @@ from urllib.parse import urlsplit
 import grpc
 from blake3 import blake3
 
-from libs.chunks.object_store import Bucket
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.controller.catalog_facts import LayerGroup, Model
 from libs.paging.pool import PagePool
 from libs.paging.sizing import GroupSpec, PageSizes
+from libs.s3.client import S3Config
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from libs.service.metrics import Metrics
@@ -220,7 +220,7 @@ def _storage_settings(settings: WorkerSettings) -> StorageSettings:
             settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free)
         )
     return StorageSettings(
-        bucket=Bucket(
+        bucket=S3Config(
             endpoint=url.netloc,
             bucket=settings.s3_bucket,
             access_key=settings.s3_access_key,

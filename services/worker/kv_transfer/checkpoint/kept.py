@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterator
 import numpy as np
 
 from libs.chunks.errors import TierError
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.objects import open_by_key
@@ -25,7 +25,7 @@ _WITHIN_S = 10.0
 class KeptObjects:
     """Thread-safe. None = there is no such tier."""
 
-    def __init__(self, memory: HostMemory | None, local: LocalDirectory | None) -> None:
+    def __init__(self, memory: RamTier | None, local: SsdTier | None) -> None:
         self._tiers = [tier for tier in (memory, local) if tier is not None]
 
     def objects(self, what: CheckpointRange, groups: Collection[str]) -> Iterator[tuple[ObjectKey, memoryview]]:
@@ -39,7 +39,7 @@ class KeptObjects:
         for tier in self._tiers:
             for key in tier.find(what.fingerprint, what.owner, what.hash, group):
                 try:
-                    held = tier.get(key, 0, within=_WITHIN_S)
+                    held = tier.get(key, 0, timeout_s=_WITHIN_S)
                 except TierError:
                     continue
                 try:

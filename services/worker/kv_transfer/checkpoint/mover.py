@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from libs.chunks.errors import TierError
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.object_store import ObjectStore
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.keys import ObjectKey
 from libs.controller.catalog_facts import Receipt
 from services.worker.kv_transfer.checkpoint.capture import Captured
@@ -33,7 +33,7 @@ class Mover:
     """Thread-safe."""
 
     def __init__(
-        self, memory: HostMemory | None, local: LocalDirectory | None, store: ObjectStore, put_timeout_s: float
+        self, memory: RamTier | None, local: SsdTier | None, store: ObjectStoreTier, put_timeout_s: float
     ) -> None:
         self._memory, self._local, self._store, self._put_timeout_s = memory, local, store, put_timeout_s
 
@@ -53,7 +53,7 @@ class Mover:
         for found in captured.objects if self._local is not None else ():
             assert self._local is not None
             try:
-                self._local.put(found.key, [found.data], within=_FILE_WITHIN_S)
+                self._local.put(found.key, [found.data], timeout_s=_FILE_WITHIN_S)
             except TierError:
                 continue
             kept.append(found.key)
@@ -63,7 +63,7 @@ class Mover:
         """Puts the objects. Raises TierError; what was put is found there the next time."""
         receipts: list[Receipt] = []
         for found in captured.objects:
-            stored = self._store.put(found.key, [found.data], within=self._put_timeout_s)
+            stored = self._store.put(found.key, [found.data], timeout_s=self._put_timeout_s)
             receipts.append(
                 Receipt(
                     found.key.group,

@@ -21,10 +21,10 @@ import grpc
 
 from libs.chunks.errors import TierError
 from libs.chunks.gate import ByteGate
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.object_store import ObjectStore
-from libs.chunks.tier import Source, Transfer
+from libs.chunks.tiers.base import Source, Transfer
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.errors import IdentityError, ObjectError
 from libs.continuation.keys import ObjectKey, parse_key
 from libs.continuation.objects import open_by_key
@@ -51,9 +51,9 @@ class Promoter:
     def __init__(
         self,
         catalog: grpc.aio.Channel,
-        local: LocalDirectory,
-        memory: HostMemory | None,
-        store: ObjectStore,
+        local: SsdTier,
+        memory: RamTier | None,
+        store: ObjectStoreTier,
         reporter: ReplicaReporter,
         settings: PromoterSettings,
         counts: PlacementCounts,
@@ -87,7 +87,7 @@ class Promoter:
         pause = _FIRST_PAUSE_S
         while True:
             try:
-                async for found in self._stub.WatchDemands(pb.WatchDemandsRequest(volume_id=self._local.node)):
+                async for found in self._stub.WatchDemands(pb.WatchDemandsRequest(volume_id=self._local.volume_id)):
                     pause = _FIRST_PAUSE_S
                     await self.learn(found)
             except grpc.aio.AioRpcError as error:
@@ -214,7 +214,7 @@ class Promoter:
                     raise
 
     def _copy_from(self, source: Source, key: ObjectKey, size: int, transfer: Transfer) -> None:
-        held = source.get(key, size, within=self._settings.copy_timeout_s, abort=transfer)
+        held = source.get(key, size, timeout_s=self._settings.copy_timeout_s, abort=transfer)
         try:
             try:
                 open_by_key(held.data, key).release()
@@ -222,7 +222,7 @@ class Promoter:
                 self.counts.damaged += 1
                 source.reject(key, error)
                 raise
-            self._local.put(key, [held.data], within=self._settings.copy_timeout_s)
+            self._local.put(key, [held.data], timeout_s=self._settings.copy_timeout_s)
         finally:
             held.release()
 
@@ -232,7 +232,7 @@ class Promoter:
         """
         self._wanted.pop((demand.fingerprint, demand.hash), None)
         self.counts.demands = len(self._wanted)
-        one = pb.DemandId(fingerprint=demand.fingerprint, hash=demand.hash, volume_id=self._local.node)
+        one = pb.DemandId(fingerprint=demand.fingerprint, hash=demand.hash, volume_id=self._local.volume_id)
         with suppress(grpc.aio.AioRpcError):
             await self._stub.RemoveDemands(
                 pb.RemoveDemandsRequest(demands=[one]), timeout=self._settings.call_timeout_s
@@ -252,7 +252,7 @@ class Promoter:
             chunks = [pb.ChunkId(fingerprint=gone.fingerprint, hash=gone.hash) for gone in removals]
             try:
                 await self._stub.ConfirmRemovals(
-                    pb.ConfirmRemovalsRequest(volume_id=self._local.node, chunks=chunks),
+                    pb.ConfirmRemovalsRequest(volume_id=self._local.volume_id, chunks=chunks),
                     timeout=self._settings.call_timeout_s,
                 )
             except grpc.aio.AioRpcError:
@@ -268,6 +268,6 @@ class Promoter:
             for key in tier.objects() if tier is not None else ():
                 if (key.fingerprint, key.owner, key.hash) in names and tier is not None:
                     with suppress(TierError):
-                        tier.remove(key, within=self._settings.call_timeout_s)
+                        tier.remove(key, timeout_s=self._settings.call_timeout_s)
                         dropped += 1
         return dropped

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from libs.chunks.errors import TierError
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.keys import ObjectKey
 from libs.service.logs import get_logger
 from services.worker.kv_transfer.restore.settings import RestoreCounts
@@ -29,8 +29,8 @@ class Keeper:
 
     def __init__(
         self,
-        memory: HostMemory | None,
-        local: LocalDirectory | None,
+        memory: RamTier | None,
+        local: SsdTier | None,
         limit: int,
         counts: RestoreCounts,
         kept: Callable[[ObjectKey], None],
@@ -47,7 +47,7 @@ class Keeper:
 
     def remember(self, key: ObjectKey, size: int) -> None:
         """Queues a copy into memory of an object in the chunk directory, unless it is there."""
-        if self._memory is not None and self._memory.stat(key, within=1.0) is None and size <= self._memory.cap:
+        if self._memory is not None and self._memory.stat(key, timeout_s=1.0) is None and size <= self._memory.cap:
             self._queue(size, lambda: self._copy(key))
 
     def _queue(self, size: int, work: Callable[[], None]) -> None:
@@ -77,16 +77,16 @@ class Keeper:
                 self._counts.remembered += self._memory.adopt(key, data, verified=True).created
         finally:
             if self._local is not None:
-                self._local.put(key, [data], within=_WRITE_WITHIN_S)
+                self._local.put(key, [data], timeout_s=_WRITE_WITHIN_S)
                 self._counts.persisted += 1
                 self._kept(key)
 
     def _copy(self, key: ObjectKey) -> None:
         assert self._memory is not None
         assert self._local is not None
-        held = self._local.get(key, 0, within=_WRITE_WITHIN_S)
+        held = self._local.get(key, 0, timeout_s=_WRITE_WITHIN_S)
         try:
-            self._counts.remembered += self._memory.put(key, [held.data], within=_WRITE_WITHIN_S).created
+            self._counts.remembered += self._memory.put(key, [held.data], timeout_s=_WRITE_WITHIN_S).created
         finally:
             held.release()
 

@@ -9,9 +9,9 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from libs.chunks.errors import TierError
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.tier import Held
+from libs.chunks.tiers.base import ObjectBuffer
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.contracts.segue.v1 import worker_pb2
 from services.worker.handlers import ChunksBusyError, DiskUse
 
@@ -47,16 +47,16 @@ class ServedChunks:
     """
 
     def __init__(
-        self, local: LocalDirectory | None, memory: HostMemory | None = None, *, threads: int = 2, streams: int = 8
+        self, local: SsdTier | None, memory: RamTier | None = None, *, threads: int = 2, streams: int = 8
     ) -> None:
         self._local, self._streams = local, streams
-        self._tiers: Sequence[HostMemory | LocalDirectory] = [tier for tier in (memory, local) if tier is not None]
+        self._tiers: Sequence[RamTier | SsdTier] = [tier for tier in (memory, local) if tier is not None]
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="serve")
         self.counts = ServeCounts()
 
     @property
     def node(self) -> str:
-        return "" if self._local is None else self._local.node
+        return "" if self._local is None else self._local.volume_id
 
     def disk(self) -> DiskUse:
         return DiskUse(0, 0) if self._local is None else DiskUse(self._local.used, self._local.cap)
@@ -110,12 +110,12 @@ class ServedChunks:
                     await asyncio.wait([copying])
             held.release()
 
-    def _lease(self, wanted: worker_pb2.FetchChunkRequest) -> Held:
+    def _lease(self, wanted: worker_pb2.FetchChunkRequest) -> ObjectBuffer:
         for tier in self._tiers:
             for key in tier.find(wanted.fingerprint, wanted.owner, wanted.hash, wanted.group):
                 if wanted.content_id in ("", key.content_id):
                     with suppress(TierError):
-                        return tier.get(key, 0, within=_WITHIN_S)
+                        return tier.get(key, 0, timeout_s=_WITHIN_S)
         raise KeyError(f"{wanted.group} of chunk {wanted.hash}")
 
     async def aclose(self) -> None:
@@ -123,5 +123,5 @@ class ServedChunks:
         await asyncio.get_running_loop().run_in_executor(None, self._pool.shutdown)
 
 
-def _copy(held: Held, start: int, end: int) -> bytes:
+def _copy(held: ObjectBuffer, start: int, end: int) -> bytes:
     return bytes(held.data[start:end])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from libs.chunks.cost import Price
+from libs.chunks.cost import ReadCost
 from libs.continuation.chain import TAIL_TOKENS
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier, TierCost
@@ -26,10 +26,10 @@ class StorageMeasurements:
 
     def tiers(self) -> Sequence[TierCost]:
         """Now; tiers that have never been read are left out."""
-        prefill, upload = self._prefill(), self._restores.upload.price()
+        prefill, upload = self._prefill(), self._restores.upload.estimate()
         found = [TierCost(Tier.GPU, upload.latency_ms, upload.bytes_per_ms)] if upload.samples else []
         for tier, meter in sorted(self._restores.own.items()):
-            if meter.price().samples:
+            if meter.estimate().samples:
                 price = self._restores.price(tier)
                 found.append(
                     TierCost(
@@ -39,14 +39,14 @@ class StorageMeasurements:
         return found
 
 
-def break_even(layout: Layout, price: Price, upload: Price, prefill: Sequence[PrefillCost]) -> int:
+def break_even(layout: Layout, price: ReadCost, upload: ReadCost, prefill: Sequence[PrefillCost]) -> int:
     """Tokens; see the module. Lengths grow by an eighth per step: fine enough, and few steps."""
     if not prefill:
         return 0
     tokens = TAIL_TOKENS
     while tokens < MAX_TOKENS:
         size = layout.restore_bytes(tokens)
-        if price.ms(size) + upload.ms(size) < tokens * _ms_per_token(prefill, tokens):
+        if price.predict_ms(size) + upload.predict_ms(size) < tokens * _ms_per_token(prefill, tokens):
             return tokens
         tokens += max(1, tokens // 8 // TAIL_TOKENS) * TAIL_TOKENS
     return MAX_TOKENS

@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from libs.chunks.memory import HostMemory
+from libs.chunks.tiers.ram import RamTier
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
@@ -22,7 +22,7 @@ _JOURNAL_LENGTH = 16_384
 
 
 class MemoryJournal:
-    """Implements `MemoryResidency`. Thread-safe. `here` and `gone` are HostMemory's listeners."""
+    """Implements `MemoryResidency`. Thread-safe. `here` and `gone` are RamTier's listeners."""
 
     def __init__(self, layout: Layout) -> None:
         self._groups = tuple(group.name for group in layout.groups)
@@ -36,7 +36,7 @@ class MemoryJournal:
         """See MemoryResidency."""
         self._came = came
 
-    def here(self, memory: HostMemory, key: ObjectKey) -> None:
+    def here(self, memory: RamTier, key: ObjectKey) -> None:
         """An object came into memory. One that cannot be read is not advertised."""
         data = memory.peek(key)
         if data is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from libs.chunks.tier import Wanted
+from libs.chunks.tiers.base import ExpectedObject
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.object_format import ObjectMetadata
 from libs.controller.catalog_facts import ReplicaState
@@ -50,8 +50,8 @@ class ObjectNeed:
         """Of its tensors: what the byte budget counts (the header is below a thousandth)."""
         return self.metadata.tokens * (self.group.bytes_per_token + 4)
 
-    def wanted(self, content: str) -> Wanted:
-        return Wanted(self.metadata, self.group, content, self.tokens)
+    def wanted(self, content: str) -> ExpectedObject:
+        return ExpectedObject(self.metadata, self.group, content, self.tokens)
 
 
 def needs_of(plan: RestorePlan, node: NodeFill, layout: Layout, directory: str) -> tuple[ObjectNeed, ...]:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from libs.chunks.gate import ByteGate
-from libs.chunks.tier import TierKind
-from libs.chunks.verified import check_tokens
+from libs.chunks.tiers.base import TierKind
+from libs.chunks.verification import check_tokens
 from libs.continuation.errors import TokenMismatchError
 from libs.continuation.keys import ObjectKey
 from services.worker.handlers import RestoreEnd
@@ -121,7 +121,7 @@ class ContentProvider:
             if found.kind is TierKind.SSD:
                 self._keeper.remember(found.wanted.key, found.wanted.size)
             elif found.kind is not TierKind.RAM:
-                self._keeper.keep(found.wanted.key, found.opened.held.data)
+                self._keeper.keep(found.wanted.key, found.opened.buffer.data)
         elif shared.users:
             self._counts.gone += found.end is RestoreEnd.GONE
             self._counts.unavailable += found.end is RestoreEnd.UNAVAILABLE

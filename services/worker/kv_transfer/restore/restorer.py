@@ -19,7 +19,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from libs.chunks.tier import TierKind
+from libs.chunks.tiers.base import TierKind
 from libs.continuation.errors import IdentityError
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier

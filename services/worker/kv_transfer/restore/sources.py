@@ -1,7 +1,7 @@
 """One object, from the cheapest source that delivers it whole; one that stalls is overtaken by the next.
 
 Each fetch tries its sources in the order of measured cost. A source that fails, is late or has nothing is followed by
-the next one at once; one that is merely slower than nearly all its reads of late (`libs.chunks.patience`) is *hedged*:
+the next one at once; one that is merely slower than nearly all its reads of late (`libs.chunks.hedging`) is *hedged*:
 the next cheapest is asked as well, the first to deliver wins, the other is ended and what it had moved is counted.
 Hedges are bounded over all fetches, reads that were ended and still run included, and have threads of their own.
 
@@ -22,22 +22,22 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from libs.chunks.cost import Price
+from libs.chunks.cost import ReadCost
 from libs.chunks.errors import (
     AbortedError,
     BusyPeerError,
-    OtherObjectError,
+    SizeMismatchError,
     StaleEpochError,
     TierClosedError,
     TierError,
 )
-from libs.chunks.local import LocalDirectory
-from libs.chunks.memory import HostMemory
-from libs.chunks.object_store import ObjectStore
-from libs.chunks.patience import Patience
-from libs.chunks.peer import Peer
-from libs.chunks.tier import Source, TierKind, Transfer, Wanted
-from libs.chunks.verified import Opened, open_verified
+from libs.chunks.hedging import HedgeDelay
+from libs.chunks.tiers.base import ExpectedObject, Source, TierKind, Transfer
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.peer import Peer
+from libs.chunks.tiers.ram import RamTier
+from libs.chunks.tiers.ssd import SsdTier
+from libs.chunks.verification import VerifiedObject, open_verified
 from libs.continuation.errors import ObjectError
 from services.worker.handlers import RestoreEnd
 from services.worker.kv_transfer.restore.needs import ObjectNeed
@@ -55,8 +55,8 @@ _GRACE_S = 0.2
 class Localized:
     """A verified object in place. `damaged`: copies of it that were found damaged on the way."""
 
-    opened: Opened
-    wanted: Wanted
+    opened: VerifiedObject
+    wanted: ExpectedObject
     kind: TierKind
     damaged: int = 0
 
@@ -74,15 +74,15 @@ class NotLocalized:
 class Tiers:
     """What this worker can read from; None = it has no such tier. `peer_of`: the worker that claims a directory now."""
 
-    memory: HostMemory | None
-    local: LocalDirectory | None
-    store: ObjectStore | None
+    memory: RamTier | None
+    local: SsdTier | None
+    store: ObjectStoreTier | None
     peer_of: Callable[[str], Peer | None] = lambda node: None
 
     @property
     def directory(self) -> str:
         """UUID of the chunk directory, empty if there is none."""
-        return "" if self.local is None else self.local.node
+        return "" if self.local is None else self.local.volume_id
 
 
 class Sources:
@@ -91,14 +91,14 @@ class Sources:
     def __init__(self, tiers: Tiers, settings: RestoreSettings, counts: RestoreCounts) -> None:
         self.tiers, self.counts = tiers, counts
         self.timeout_s, self._rest_s, self._hedges = settings.fetch_timeout_s, settings.rest_s, settings.hedges
-        self.patience = {kind: Patience(settings.hedge_floor_ms) for kind in TierKind}
+        self.patience = {kind: HedgeDelay(settings.hedge_floor_ms) for kind in TierKind}
         self._resting_until: dict[str, float] = {}
         self._near = ThreadPoolExecutor(settings.fetches, thread_name_prefix="near")
         self._far = ThreadPoolExecutor(settings.fetches, thread_name_prefix="far")
         # Of their own: reads that stall may hold every other thread.
         self._hedging = ThreadPoolExecutor(max(1, settings.hedges), thread_name_prefix="hedge")
         self._extra = 0
-        self._running: set[asyncio.Future[Opened]] = set()
+        self._running: set[asyncio.Future[VerifiedObject]] = set()
 
     def pool(self, source: Source, hedge: bool) -> ThreadPoolExecutor:
         """The threads that read from it."""
@@ -128,16 +128,16 @@ class Sources:
         self._extra += more
         self.counts.hedging = self._extra
 
-    def track(self, read: asyncio.Future[Opened]) -> None:
+    def track(self, read: asyncio.Future[VerifiedObject]) -> None:
         """Owned until it has ended, also when its fetch is over."""
         self._running.add(read)
         read.add_done_callback(self._running.discard)
 
     # --- order ---
 
-    def ordered(self, need: ObjectNeed) -> list[tuple[Source, Wanted]]:
+    def ordered(self, need: ObjectNeed) -> list[tuple[Source, ExpectedObject]]:
         """Where the object may be had, cheapest first."""
-        tiers, found = self.tiers, list[tuple[Source, Wanted]]()
+        tiers, found = self.tiers, list[tuple[Source, ExpectedObject]]()
         for tier in (tiers.memory, tiers.local):
             if tier is not None:
                 there = [key.content_id for key in tier.find(*need.identity)]
@@ -148,10 +148,12 @@ class Sources:
             found.append((tiers.store, need.wanted(need.durable)))
         if len(found) > 1:
             size = need.bytes
-            found.sort(key=lambda source: source[0].meter.price().ms(size) * _FARTHER.get(source[0].kind, 1.0))
+            found.sort(
+                key=lambda source: source[0].meter.estimate().predict_ms(size) * _FARTHER.get(source[0].kind, 1.0)
+            )
         return found
 
-    def _peers(self, need: ObjectNeed) -> Iterable[tuple[Source, Wanted]]:
+    def _peers(self, need: ObjectNeed) -> Iterable[tuple[Source, ExpectedObject]]:
         for place in need.elsewhere:
             content, peer = place.content or need.durable, self.tiers.peer_of(place.node)
             if content and peer is not None:
@@ -160,16 +162,16 @@ class Sources:
     def expected_ms(self, needs: Iterable[ObjectNeed]) -> float:
         """For all of these from their cheapest sources, which are read side by side; 0 where a price is a guess."""
         sizes: Counter[TierKind] = Counter()
-        prices: dict[TierKind, Price] = {}
+        prices: dict[TierKind, ReadCost] = {}
         for need in needs:
             cheapest = next(iter(self.ordered(need)), None)
             if cheapest is not None:
                 source, _ = cheapest
                 sizes[source.kind] += need.bytes
-                prices[source.kind] = source.meter.price()
+                prices[source.kind] = source.meter.estimate()
         if not all(price.samples for price in prices.values()):
             return 0.0
-        return max((prices[kind].ms(size) for kind, size in sizes.items()), default=0.0)
+        return max((prices[kind].predict_ms(size) for kind, size in sizes.items()), default=0.0)
 
     def close(self) -> None:
         """Blocks until every read has ended."""
@@ -186,7 +188,7 @@ class Sources:
 @dataclass(slots=True, eq=False)
 class _Attempt:
     source: Source
-    wanted: Wanted
+    wanted: ExpectedObject
     transfer: Transfer
     began: float
     expected_ms: float
@@ -198,7 +200,7 @@ class Fetch:
 
     def __init__(self, sources: Sources, need: ObjectNeed) -> None:
         self._sources, self._need = sources, need
-        self._running: dict[asyncio.Future[Opened], _Attempt] = {}
+        self._running: dict[asyncio.Future[VerifiedObject], _Attempt] = {}
         self._active = True
         self._extra = 0
         self._ended = False
@@ -237,7 +239,7 @@ class Fetch:
 
     # --- reads ---
 
-    def _begin_next(self, waiting: deque[tuple[Source, Wanted]], deadline: float) -> bool:
+    def _begin_next(self, waiting: deque[tuple[Source, ExpectedObject]], deadline: float) -> bool:
         """Begins with the next source that does not rest; False: there is none."""
         while waiting:
             source, wanted = waiting.popleft()
@@ -247,7 +249,7 @@ class Fetch:
                 self._errors.append(f"{_name(source)} rests after a failure")
                 continue
             within = max(0.001, deadline - time.monotonic())
-            expected_ms = source.meter.price().ms(self._need.bytes)
+            expected_ms = source.meter.estimate().predict_ms(self._need.bytes)
             attempt = _Attempt(source, wanted, Transfer(), time.monotonic(), expected_ms, bool(self._running))
             read = asyncio.get_running_loop().run_in_executor(
                 self._sources.pool(source, attempt.hedge), _read, source, wanted, within, attempt.transfer
@@ -258,7 +260,7 @@ class Fetch:
             return True
         return False
 
-    async def _wait(self, waiting: deque[tuple[Source, Wanted]], deadline: float) -> Localized | None:
+    async def _wait(self, waiting: deque[tuple[Source, ExpectedObject]], deadline: float) -> Localized | None:
         """Until a read has ended, or is late and another has begun, or the time is over."""
         now = time.monotonic()
         left = deadline + _GRACE_S - now
@@ -280,7 +282,7 @@ class Fetch:
                 self._overtaken(attempt)
             elif found is not None:
                 self._sources.counts.ended_reads += 1
-                self._sources.counts.ended_bytes += attempt.transfer.moved
+                self._sources.counts.ended_bytes += attempt.transfer.received_bytes
                 found.release()
         self._balance()
         return won
@@ -293,12 +295,12 @@ class Fetch:
                 if attempt.began < winner.began:
                     self._sources.failed(attempt.source)
 
-    def _result(self, read: asyncio.Future[Opened], attempt: _Attempt) -> Opened | None:
+    def _result(self, read: asyncio.Future[VerifiedObject], attempt: _Attempt) -> VerifiedObject | None:
         """What it delivered, or None after the fault has been noted."""
         source, name = attempt.source, _name(attempt.source)
         try:
             opened = read.result()
-        except (ObjectError, OtherObjectError) as error:
+        except (ObjectError, SizeMismatchError) as error:
             self._damaged += 1
             self._errors.append(f"{name}: {error}")
         except TierError as error:
@@ -309,7 +311,7 @@ class Fetch:
                     self._sources.failed(source)
         else:
             self._sources.delivered(source)
-            if opened.fresh:
+            if opened.hashed:
                 took_ms = (time.monotonic() - attempt.began) * 1e3
                 self._sources.patience[source.kind].observe(attempt.expected_ms, took_ms)
             return opened
@@ -328,11 +330,11 @@ class Fetch:
         self._sources.beyond(count - self._extra)
         self._extra = count
 
-    def _lost(self, attempt: _Attempt, read: asyncio.Future[Opened]) -> None:
+    def _lost(self, attempt: _Attempt, read: asyncio.Future[VerifiedObject]) -> None:
         """A read that was ended has ended."""
         counts = self._sources.counts
         counts.ended_reads += 1
-        counts.ended_bytes += attempt.transfer.moved
+        counts.ended_bytes += attempt.transfer.received_bytes
         self._set_extra(self._extra - 1)
         if read.cancelled():
             return
@@ -340,8 +342,8 @@ class Fetch:
             read.result().release()
 
 
-def _read(source: Source, wanted: Wanted, within: float, transfer: Transfer) -> Opened:
-    return open_verified(source, wanted, within=within, abort=transfer)
+def _read(source: Source, wanted: ExpectedObject, within: float, transfer: Transfer) -> VerifiedObject:
+    return open_verified(source, wanted, timeout_s=within, abort=transfer)
 
 
 def _name(source: Source) -> str:

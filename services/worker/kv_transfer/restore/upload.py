@@ -22,13 +22,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.objects import ObjectView
 from libs.paging.tables import GroupPages
 from services.worker.kv_transfer.restore.fragments import Fragment, Piece, fragments
 
-_GUESS = Price(latency_ms=0.1, bytes_per_ms=4_000_000)
+_GUESS = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
 _PROBE_BYTES = 4 << 20
 
 

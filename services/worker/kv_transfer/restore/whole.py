@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.controller.protocol import Tier
 
 _FRESH_S = 120.0
@@ -46,20 +46,20 @@ class WholeRestores:
             return
         tier = max(sizes)
         size = sizes.pop(tier)
-        nearer_ms = sum(self.price(other).ms(part) for other, part in sizes.items())
-        ms = max(_LEAST_MS, ms - nearer_ms - self.upload.price().ms(size + sum(sizes.values())))
+        nearer_ms = sum(self.price(other).predict_ms(part) for other, part in sizes.items())
+        ms = max(_LEAST_MS, ms - nearer_ms - self.upload.estimate().predict_ms(size + sum(sizes.values())))
         known = self._fresh(tier)
         if known is None:
             # Until the second one, a fifth of the first is taken to be there whatever the size.
-            guess = Price(ms / 5, size / max(_LEAST_MS, ms * 4 / 5))
+            guess = ReadCost(ms / 5, size / max(_LEAST_MS, ms * 4 / 5))
             known = self._whole[tier] = _Whole(CostMeter(guess), 0.0)
         known.meter.observe(size, ms)
         known.at = self._clock()
 
-    def price(self, tier: Tier) -> Price:
+    def price(self, tier: Tier) -> ReadCost:
         """What routers are told."""
         known = self._fresh(tier)
-        return self.own[tier].price() if known is None else known.meter.price()
+        return self.own[tier].estimate() if known is None else known.meter.estimate()
 
     def _fresh(self, tier: Tier) -> _Whole | None:
         known = self._whole.get(tier)

@@ -23,6 +23,7 @@ from libs.continuation.keys import ObjectKey
 from libs.continuation.tenancy import owner
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.s3.async_client import AsyncS3Client
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
@@ -33,7 +34,6 @@ from services.catalog.facts.values import pack
 from services.catalog.metrics import CatalogMetrics
 from services.catalog.server import Catalog, assemble, unix_ms
 from services.catalog.settings import CatalogSettings
-from services.catalog.store import ObjectStore
 
 FULL, WINDOWED = "full-kv1-d4-float32", "w512-kv1-d4-float32"
 
@@ -167,7 +167,7 @@ class RunningCatalog:
     """The generated client: async, though its type stubs describe the blocking one."""
     registry: CollectorRegistry
     etcd: EtcdClient
-    store: ObjectStore
+    store: AsyncS3Client
     keys: Keys
     target: str
     parts: Catalog

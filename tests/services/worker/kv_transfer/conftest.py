@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from libs.chunks.object_store import Bucket
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import S3Config
 from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
 from tests.services.worker.kv_transfer.rig import Model
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def bucket(s3_server: MinioServer) -> Bucket:
-    return Bucket(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
+def bucket(s3_server: MinioServer) -> S3Config:
+    return S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from libs.chunks import directory_files, local, object_store
-from libs.chunks.object_store import Bucket
+from libs.chunks.tiers import object_store, ssd, ssd_files
+from libs.s3.client import S3Client, S3Config
 from services.worker.kv_transfer.checkpoint import facts
 from services.worker.kv_transfer.placement import promoter
 from tests.services.catalog.support.server import until
@@ -29,11 +29,11 @@ from tests.services.worker.kv_transfer.rig import Model, draw_tokens, worker
 
 TOKENS = draw_tokens(2 * 256 + 48, seed=71)
 CALLS: dict[str, tuple[Any, str]] = {
-    "temporary": (directory_files.DirectoryFiles, "write_temporary"),
-    "rename": (directory_files.DirectoryFiles, "publish"),
-    "sync": (local, "sync_folder"),
-    "put": (object_store.ObjectStore, "_put_if_absent"),
-    "get": (object_store.ObjectStore, "get"),
+    "temporary": (ssd_files.DirectoryFiles, "write_temporary"),
+    "rename": (ssd_files.DirectoryFiles, "publish"),
+    "sync": (ssd, "sync_folder"),
+    "put": (S3Client, "put"),
+    "get": (object_store.ObjectStoreTier, "get"),
     "publish": (facts.CatalogFacts, "publish"),
     "replicas": (facts.CatalogFacts, "set_replicas"),
     "withdraw": (promoter.Promoter, "_withdraw"),
@@ -87,7 +87,7 @@ def arm(call: str, when: str, nth: int) -> None:
 
 async def play(job: dict[str, Any]) -> None:
     model = Model(fingerprint=job["fingerprint"], salt=job["salt"])
-    bucket = Bucket(**job["bucket"])
+    bucket = S3Config(**job["bucket"])
     async with worker(model, Path(job["folder"]), bucket, job["catalog"], seed=1) as bench:
         if job["what"] == "publish":
             ranges = model.ranges(TOKENS)

@@ -20,7 +20,6 @@ import grpc
 import numpy as np
 import torch
 
-from libs.chunks.object_store import Bucket
 from libs.continuation.chain import Node as ChainNode
 from libs.continuation.chain import plan, root
 from libs.continuation.layout import LayerSpec, Layout, needed_chunks
@@ -30,6 +29,7 @@ from libs.controller.catalog_facts import Chunk, Node, Receipt, Replica, Replica
 from libs.controller.protocol import AssignmentId, PrefillCost
 from libs.paging.ranges import CheckpointRange, LeaseHeldError
 from libs.paging.tables import GroupPages, NodeFill
+from libs.s3.client import S3Config
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
@@ -269,7 +269,7 @@ def same(source: PagesOf, held: Sequence[GroupPages], target: PagesOf, fill: Gro
 async def worker(
     model: Model,
     folder: Path,
-    bucket: Bucket,
+    bucket: S3Config,
     catalog: str,
     *,
     seed: int = 0,
@@ -334,6 +334,6 @@ def introduce(bench: Bench, node: str, address: str, epoch: int = 7) -> None:
     )
 
 
-def at(bucket: Bucket, endpoint: str) -> Bucket:
+def at(bucket: S3Config, endpoint: str) -> S3Config:
     """The same bucket by another way, such as through a proxy."""
     return replace(bucket, endpoint=endpoint)

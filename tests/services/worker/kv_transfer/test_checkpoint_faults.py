@@ -203,7 +203,7 @@ async def test_replica_facts_follow_the_directory(catalog, model, bucket, tmp_pa
         directory = one.storage.tiers[0]
         for key in directory.objects():
             if key.hash == ranges[1].hash:
-                directory.remove(key, within=5)
+                directory.remove(key, timeout_s=5)
         await become([2, 0])
     # Facts that got lost are told again at the next start.
     for what in ranges:

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
-from libs.chunks.object_store import ObjectStore
+from libs.chunks.tiers.object_store import ObjectStoreTier
 from libs.continuation.chain import root
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
@@ -103,7 +103,7 @@ async def assert_durable(server: Server, tokens: tuple[int, ...]) -> None:
     nodes = await bench.lookup(tokens)
     assert [node.chunk.end for node in nodes] == [node.end for node in bench.model.chain(tokens)]
     for receipt in (receipt for node in nodes for receipt in node.chunk.receipts):
-        assert await asyncio.to_thread(bench.storage.tiers[-1].stat, parse_key(receipt.key), within=30)
+        assert await asyncio.to_thread(bench.storage.tiers[-1].stat, parse_key(receipt.key), timeout_s=30)
     outcome, _ = await bench.restore(bench.plan(nodes, tokens))
     assert outcome.end is RestoreEnd.DONE
 
@@ -118,7 +118,7 @@ async def lose_objects(catalog, nodes) -> None:
 async def test_three_times_the_kv_cache_is_served_while_the_store_is_stalled(start):
     prompts = [draw_tokens(PAGES * PAGE // 4, seed) for seed in range(12)]
     async with start(staging_bytes=ONE_CHUNK_BYTES, patience_s=3_600) as server:
-        with stalled(ObjectStore, "put") as uploading:
+        with stalled(ObjectStoreTier, "put") as uploading:
             for prompt in prompts:
                 server.serve(prompt)
                 await until(uploading.is_set)
@@ -146,7 +146,7 @@ async def test_a_branch_checkpoints_the_prefix_of_an_evicted_route(start):
 
 async def test_ancestors_that_timed_out_are_checkpointed_with_the_next_turn(start):
     async with start() as server:
-        with stalled(ObjectStore, "put"):
+        with stalled(ObjectStoreTier, "put"):
             server.serve(CHAT[:600])
             later = server.checkpointer._clock() + 3_600
             server.checkpointer._clock = lambda: later
@@ -204,7 +204,7 @@ async def test_checkpointing_continues_after_an_unexpected_error(start, monkeypa
 
 async def test_a_range_orphaned_during_its_capture_is_not_uploaded(start):
     async with start() as server:
-        with stalled(ObjectStore, "put"), stalled(Capturer, "_encode", lambda what, *_: what.start) as capturing:
+        with stalled(ObjectStoreTier, "put"), stalled(Capturer, "_encode", lambda what, *_: what.start) as capturing:
             server.serve(CHAT[:512])
             await until(capturing.is_set)
             captured = server.metrics.captured_bytes

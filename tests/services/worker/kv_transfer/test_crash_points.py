@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from libs.chunks.local import LocalDirectory
-from libs.chunks.object_store import ObjectStore
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.keys import parse_key
 from libs.continuation.objects import open_by_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
@@ -65,18 +65,18 @@ async def chunks(catalog, model) -> list[pb.ListedChunk]:
     return list(found.chunks)
 
 
-async def facts_have_bytes(catalog, model, store: ObjectStore, folder: Path) -> tuple[int, int]:
+async def facts_have_bytes(catalog, model, store: ObjectStoreTier, folder: Path) -> tuple[int, int]:
     """Every receipt names an object that is whole, every ready replica a file that is; how many there are of each."""
     receipts = ready = 0
-    local = LocalDirectory(folder, cap=1 << 30)
+    local = SsdTier(folder, cap=1 << 30)
     try:
         for listed in await chunks(catalog, model):
             for receipt in listed.chunk.receipts:
                 key = parse_key(receipt.key)
-                open_by_key(bytearray(store.get(key, receipt.size, within=10).data), key).release()
+                open_by_key(bytearray(store.get(key, receipt.size, timeout_s=10).data), key).release()
                 receipts += 1
             for replica in listed.replicas:
-                if replica.volume_id == local.node and replica.state == pb.REPLICA_STATE_READY:
+                if replica.volume_id == local.volume_id and replica.state == pb.REPLICA_STATE_READY:
                     chunk = listed.chunk
                     keys = local.find(model.fingerprint, chunk.owner, chunk.hash, replica.group)
                     assert replica.content_id in {key.content_id for key in keys}
@@ -100,10 +100,10 @@ async def test_killed_there(catalog, model, bucket, tmp_path, forker, what, call
             "secret_key": bucket.secret_key,
         },
     }  # fmt: skip
-    local = LocalDirectory(folder, cap=1 << 30)
-    node = local.node
+    local = SsdTier(folder, cap=1 << 30)
+    node = local.volume_id
     local.close()
-    store = ObjectStore(bucket)
+    store = ObjectStoreTier(bucket)
     names = [one.hash for one in model.chain(TOKENS)]
     whole = len(names) * len(LAYOUT.groups)
     try:
@@ -147,10 +147,10 @@ async def test_a_fact_that_runs_ahead_of_its_bytes_is_found(catalog, model, buck
         },
     }  # fmt: skip
     assert await played(forker, **job, what="publish") == "exit 0"
-    store = ObjectStore(bucket)
+    store = ObjectStoreTier(bucket)
     try:
-        local = LocalDirectory(folder, cap=1 << 30)
-        await register(catalog, model, node=local.node, worker="w2")
+        local = SsdTier(folder, cap=1 << 30)
+        await register(catalog, model, node=local.volume_id, worker="w2")
         local.close()
         await facts_have_bytes(catalog, model, store, folder)
         next((folder / "v1").rglob("*.safetensors")).unlink()

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.chunks.cost import CostMeter, Price
-from libs.chunks.errors import AbortedError, MissingObjectError, SlowTierError, UnreachableError
-from libs.chunks.tier import MemoryHeld, TierKind, Transfer
+from libs.chunks.cost import CostMeter, ReadCost
+from libs.chunks.errors import AbortedError, MissingObjectError, TierTimeoutError, UnreachableError
+from libs.chunks.tiers.base import OwnedBuffer, TierKind, Transfer
 from libs.paging.tables import GroupPages
 from services.worker.handlers import RestoreEnd
 from services.worker.kv_transfer.restore.needs import ObjectNeed
@@ -31,7 +31,7 @@ NEED = ObjectNeed(
 KINDS = [TierKind.RAM, TierKind.SSD, TierKind.PEER, TierKind.OBJECT]
 
 
-class Counted(MemoryHeld):
+class Counted(OwnedBuffer):
     """Bytes whose release is noted."""
 
     def __init__(self, source: Scripted, data: bytes) -> None:
@@ -56,22 +56,22 @@ class Scripted:
     asked: int = 0
     rejected: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
-    meter: CostMeter = field(default_factory=lambda: CostMeter(Price(1.0, 1e6)))
+    meter: CostMeter = field(default_factory=lambda: CostMeter(ReadCost(1.0, 1e6)))
 
-    def get(self, key, size, *, within, abort: Transfer | None = None):
+    def get(self, key, size, *, timeout_s, abort: Transfer | None = None):
         self.asked += 1
         assert abort is not None
-        ended = abort.wait(min(within, 60.0 if self.does == "stall" else self.after_s))
+        ended = abort.wait(min(timeout_s, 60.0 if self.does == "stall" else self.after_s))
         if ended:
             raise AbortedError("ended", remedy="")
         match self.does:
             case "stall":
-                raise SlowTierError("silent", remedy="")
+                raise TierTimeoutError("silent", remedy="")
             case "missing":
                 raise MissingObjectError("missing", remedy="")
             case "failed":
                 raise UnreachableError("failed", remedy="")
-        abort.came(len(GOOD))
+        abort.add_received(len(GOOD))
         with self.lock:
             self.held += 1
         data = bytearray(GOOD)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.chunks.memory import HostMemory
+from libs.chunks.tiers.ram import RamTier
 from libs.continuation.errors import ContentMismatchError
 from libs.continuation.layout import LayerGroup, Layout
 from libs.controller.protocol import Gone, Heartbeat, Resident, Tier
@@ -23,9 +23,9 @@ MADE = [
 ]
 
 
-def filled(cap: int = 1 << 20) -> tuple[HostMemory, MemoryJournal]:
+def filled(cap: int = 1 << 20) -> tuple[RamTier, MemoryJournal]:
     journal = MemoryJournal(LAYOUT)
-    memory = HostMemory(cap, on_here=lambda key: journal.here(memory, key), on_gone=journal.gone)
+    memory = RamTier(cap, on_added=lambda key: journal.here(memory, key), on_removed=journal.gone)
     return memory, journal
 
 
@@ -44,7 +44,7 @@ def told(index: ResidencyIndex, journal: MemoryJournal, version: int | None) -> 
     return changes.version
 
 
-def agrees(index: ResidencyIndex, memory: HostMemory) -> bool:
+def agrees(index: ResidencyIndex, memory: RamTier) -> bool:
     here = {(key.hash, key.group) for key in memory.objects()}
     return all(
         index.in_memory("w", pair[0].key.hash, name) is ((pair[0].key.hash, name) in here)
@@ -67,9 +67,9 @@ def test_a_router_that_follows_knows_exactly_what_is_there(steps, cap) -> None:
     for what, chunk, group in steps:
         encoded = MADE[chunk][group]
         if what == "put" and encoded.size <= cap:
-            memory.put(encoded.key, encoded.parts, within=1)
+            memory.put(encoded.key, encoded.parts, timeout_s=1)
         elif what == "remove":
-            memory.remove(encoded.key, within=1)
+            memory.remove(encoded.key, timeout_s=1)
         elif what == "damaged":
             memory.reject(encoded.key, ContentMismatchError("damaged"))
         elif what == "tell":
@@ -82,16 +82,16 @@ def test_a_router_that_follows_knows_exactly_what_is_there(steps, cap) -> None:
 def test_whole_chunks_name_no_group_and_ends_are_their_own() -> None:
     memory, journal = filled()
     one, other = MADE[2]
-    memory.put(one.key, one.parts, within=1)
+    memory.put(one.key, one.parts, timeout_s=1)
     assert journal.since(None).came[one.key.hash].groups == (NAMES[0],)
-    memory.put(other.key, other.parts, within=1)
+    memory.put(other.key, other.parts, timeout_s=1)
     found = journal.since(None).came[one.key.hash]
     assert found.groups == () and found.end == 48 and found.fingerprint == one.key.fingerprint
 
 
 def test_what_cannot_be_read_is_not_told() -> None:
     memory, journal = filled()
-    memory.put(MADE[0][0].key, [memoryview(b"what is this")], within=1)
+    memory.put(MADE[0][0].key, [memoryview(b"what is this")], timeout_s=1)
     assert not journal.since(None).came
 
 
@@ -100,7 +100,7 @@ def test_too_long_ago_is_a_snapshot(monkeypatch) -> None:
     memory, journal = filled()
     first = journal.since(None).version
     for pair in MADE:
-        memory.put(pair[0].key, pair[0].parts, within=1)
+        memory.put(pair[0].key, pair[0].parts, timeout_s=1)
     assert journal.since(first).snapshot and len(journal.since(first).came) == 4
     last = journal.since(first).version
     assert not journal.since(last).snapshot and journal.since(last).came == {}

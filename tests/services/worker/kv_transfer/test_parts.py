@@ -12,9 +12,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.gate import ByteGate
-from libs.chunks.local import LocalDirectory
+from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.layout import LayerGroup, LayerSpec, Layout
 from libs.continuation.object_format import ObjectMetadata, object_format
 from libs.continuation.objects import encode_object, view_object
@@ -111,7 +111,7 @@ async def test_uploads_are_bit_exact(dtype, stager, fragment_bytes):
         for name, tensor in (("k", keys), ("v", values)):
             bits = tensor.view(torch.int32 if dtype == "float32" else torch.int16).numpy()
             assert bits.tobytes() == view.array(f"{name}.{layer}")[32:250].tobytes()
-    assert uploader.meter.price().samples == 1
+    assert uploader.meter.estimate().samples == 1
 
 
 async def test_an_aborted_upload_says_so_and_leaves_the_ring_whole():
@@ -203,10 +203,10 @@ def test_the_gate_is_never_overdrawn_and_lets_everybody_through(wants, draw):
 
 
 async def test_peers_get_pieces(tmp_path):
-    directory = LocalDirectory(tmp_path, cap=1 << 30)
+    directory = SsdTier(tmp_path, cap=1 << 30)
     group = LayerGroup(None, 1, 256, "float32", tuple(range(6)))
     encoded, _ = sample(1, group=group)
-    directory.put(encoded.key, encoded.parts, within=5)
+    directory.put(encoded.key, encoded.parts, timeout_s=5)
     chunks = ServedChunks(directory)
     key = encoded.key
     wanted = worker_pb2.FetchChunkRequest(
@@ -245,21 +245,21 @@ async def test_without_a_directory_there_is_nothing():
 
 def test_break_even():
     prefill = [PrefillCost(512, 4.0), PrefillCost(4_096, 5.0)]
-    upload = Price(0.1, 5e6, 1)
-    near, far = Price(1.0, 8e5, 3), Price(200.0, 1e5, 3)
+    upload = ReadCost(0.1, 5e6, 1)
+    near, far = ReadCost(1.0, 8e5, 3), ReadCost(200.0, 1e5, 3)
     assert break_even(GEMMA, near, upload, []) == 0
     assert break_even(GEMMA, near, upload, prefill) == 16
     tokens = break_even(GEMMA, far, upload, prefill)
     assert 16 < tokens < 512
     for count, better in ((tokens, True), (tokens - 16 * max(1, tokens // 8 // 16), False)):
         size = GEMMA.restore_bytes(count)
-        assert (far.ms(size) + upload.ms(size) < 4.0 * count) is better
-    hopeless = Price(1.0, 1.0, 3)
+        assert (far.predict_ms(size) + upload.predict_ms(size) < 4.0 * count) is better
+    hopeless = ReadCost(1.0, 1.0, 3)
     assert break_even(GEMMA, hopeless, upload, prefill) == MAX_TOKENS
 
 
 def test_only_what_was_measured_is_reported():
-    ssd, store, upload = (CostMeter(Price(1.0, 1e5)) for _ in range(3))
+    ssd, store, upload = (CostMeter(ReadCost(1.0, 1e5)) for _ in range(3))
     measurements = StorageMeasurements(GEMMA, WholeRestores({Tier.OBJECT: store, Tier.SSD: ssd}, upload), list)
     assert measurements.tiers() == []
     store.observe(1_000_000, 20.0)
@@ -271,23 +271,23 @@ def test_only_what_was_measured_is_reported():
 
 def test_what_whole_restores_took_is_told_while_it_is_fresh():
     now = 0.0
-    ram, upload = CostMeter(Price(0.1, 1e7)), CostMeter(Price(0.1, 1e6))
-    own = {Tier.RAM: ram, Tier.OBJECT: CostMeter(Price(1.0, 1e6))}
+    ram, upload = CostMeter(ReadCost(0.1, 1e7)), CostMeter(ReadCost(0.1, 1e6))
+    own = {Tier.RAM: ram, Tier.OBJECT: CostMeter(ReadCost(1.0, 1e6))}
     restores = WholeRestores(own, upload, lambda: now)
     ram.observe(1_000_000, 0.2)
     upload.observe(1_000_000, 1.0)
     alone = restores.price(Tier.RAM)
-    assert alone == ram.price() and alone.ms(4_000_000) < 2
+    assert alone == ram.estimate() and alone.predict_ms(4_000_000) < 2
     for chunks in (1, 4, 8, 2, 16, 4):  # five milliseconds a chunk of 250 kB, whatever the bytes cost
         size = 250_000 * chunks
-        restores.observe({Tier.RAM: size}, 5.0 * chunks + upload.price().ms(size))
-    assert restores.price(Tier.RAM).ms(2_000_000) == pytest.approx(40.0, rel=0.1)
+        restores.observe({Tier.RAM: size}, 5.0 * chunks + upload.estimate().predict_ms(size))
+    assert restores.price(Tier.RAM).predict_ms(2_000_000) == pytest.approx(40.0, rel=0.1)
     restores.observe({Tier.SSD: 1_000_000}, 5.0)  # of a tier that is not there
     # Of two tiers the farther one takes what the nearer one's part does not explain.
     half = 1_000_000
     for _ in range(8):
-        restores.observe({Tier.RAM: half, Tier.OBJECT: half}, 20.0 + 50.0 + upload.price().ms(2 * half))
-    assert restores.price(Tier.OBJECT).ms(half) == pytest.approx(50.0, rel=0.15)
-    assert restores.price(Tier.RAM).ms(2_000_000) == pytest.approx(40.0, rel=0.1)
+        restores.observe({Tier.RAM: half, Tier.OBJECT: half}, 20.0 + 50.0 + upload.estimate().predict_ms(2 * half))
+    assert restores.price(Tier.OBJECT).predict_ms(half) == pytest.approx(50.0, rel=0.15)
+    assert restores.price(Tier.RAM).predict_ms(2_000_000) == pytest.approx(40.0, rel=0.1)
     now = 121.0
-    assert restores.price(Tier.RAM) == ram.price(), "or a price that is too high would never be tried again"
+    assert restores.price(Tier.RAM) == ram.estimate(), "or a price that is too high would never be tried again"

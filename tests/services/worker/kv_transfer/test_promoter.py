@@ -84,7 +84,7 @@ async def test_what_lies_in_memory_is_copied_from_there(catalog, model, bucket, 
         await until(lambda: counts.restore.persisted >= 4 and counts.restore.remembered == counts.restore.persisted)
         local = other.storage.restorer._provider.sources.tiers.local
         for key in local.objects():
-            local.remove(key, within=5)
+            local.remove(key, timeout_s=5)
         gets = counts.store.gets
         await demand(other, stored[-1:])
         await until(lambda: counts.placement.met == 1)

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from libs.chunks import directory_files
+from libs.chunks.tiers import ssd_files
 from libs.controller.catalog_facts import Replica, ReplicaState
 from libs.controller.protocol import PrefillCost, Tier
 from services.worker.handlers import RestoreEnd
@@ -366,14 +366,14 @@ async def test_what_would_take_longer_than_computing_is_not_begun(catalog, model
 
 async def test_a_full_disk_costs_copies_and_nothing_else(catalog, model, bucket, tmp_path, monkeypatch):
     """ENOSPC at the write seam: counted; everything becomes durable all the same, and restores go on."""
-    write_all = directory_files.write_all
+    write_all = ssd_files.write_all
 
     def full(handle: int, parts: object) -> None:
         os.write(handle, b"as far as it went")
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     async with worker(model, tmp_path / "a", bucket, catalog.target, seed=1) as one:
-        monkeypatch.setattr(directory_files, "write_all", full)
+        monkeypatch.setattr(ssd_files, "write_all", full)
         nodes = await written(one)
         counts = one.storage.counts
         assert [one.pool.outcome(what) for what, _ in one.pool.ends] == [[True]] * len(nodes)
@@ -385,4 +385,4 @@ async def test_a_full_disk_costs_copies_and_nothing_else(catalog, model, bucket,
         objects = sum(len(node.fills) for node in plan.nodes)
         await until(lambda: counts.restore.persist_dropped == objects)
         assert counts.directory.used_bytes == 0 and not list((tmp_path / "a" / "tmp").iterdir())
-    monkeypatch.setattr(directory_files, "write_all", write_all)
+    monkeypatch.setattr(ssd_files, "write_all", write_all)

@@ -7,7 +7,7 @@ over without a copy (a checkpoint's, a fetch's); `put` copies.
 Memory has no modification time, so that bytes found good are told from others by a 64-bit sum over all of them, taken
 again at each read at the speed of memory: a single changed bit changes the sum, and then the full check is made.
 
-`on_here` and `on_gone` tell whoever advertises what is here. They are called from any thread and without the lock.
+`on_added` and `on_removed` tell whoever advertises what is here. They are called from any thread and without the lock.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from libs.chunks.books import Books, Entry, Identity
-from libs.chunks.cost import CostMeter, Price
-from libs.chunks.errors import AbortedError, MissingObjectError, SlowTierError, TierClosedError, TierFullError
-from libs.chunks.tier import Held, Parts, Stored, TierKind, Transfer, size_of
+from libs.chunks.cost import CostMeter, ReadCost
+from libs.chunks.errors import AbortedError, MissingObjectError, TierClosedError, TierFullError, TierTimeoutError
+from libs.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
+from libs.chunks.tiers.cache_index import CacheIndex, Entry, Identity
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 
-_GUESS = Price(latency_ms=0.05, bytes_per_ms=5_000_000)
-_RELOAD = Price(latency_ms=1.0, bytes_per_ms=500_000)
+_GUESS = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
+_RELOAD = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
 _WORD = 8
 
 
@@ -37,7 +37,7 @@ def _counter(about: str, kind: str = "counter") -> int:
 
 
 @dataclass
-class MemoryCounts:
+class RamCounts:
     """Counters of one worker's chunks in host memory."""
 
     used_bytes: int = _counter("Bytes of chunks in host memory, those being copied in included", "gauge")
@@ -52,13 +52,13 @@ class MemoryCounts:
     quarantined: int = _counter("Objects in host memory found damaged and dropped")
 
 
-class HostMemory:
+class RamTier:
     """The RAM tier. Every method is thread-safe.
 
     Args:
         cap: bytes, those being copied in and those taken out under a lease included.
         reload_ms: what bringing back an object of so many bytes from elsewhere would cost; ranks evictions.
-        on_here, on_gone: told of each object that came or is no longer here.
+        on_added, on_removed: told of each object that came or is no longer here.
     """
 
     kind = TierKind.RAM
@@ -67,19 +67,19 @@ class HostMemory:
         self,
         cap: int,
         *,
-        reload_ms: Callable[[int], float] = _RELOAD.ms,
-        on_here: Callable[[ObjectKey], None] = lambda key: None,
-        on_gone: Callable[[ObjectKey], None] = lambda key: None,
+        reload_ms: Callable[[int], float] = _RELOAD.predict_ms,
+        on_added: Callable[[ObjectKey], None] = lambda key: None,
+        on_removed: Callable[[ObjectKey], None] = lambda key: None,
     ) -> None:
-        self._books = Books(cap, reload_ms)
+        self._books = CacheIndex(cap, reload_ms)
         self._data: dict[ObjectKey, memoryview] = {}
-        self._on_here, self._on_gone = on_here, on_gone
+        self._on_added, self._on_removed = on_added, on_removed
         self.meter = CostMeter(_GUESS)
         self._lock = threading.Lock()
         self._copied = threading.Condition(self._lock)
         self._copying: set[ObjectKey] = set()
         self._closed = False
-        self.counts = MemoryCounts(cap_bytes=cap)
+        self.counts = RamCounts(cap_bytes=cap)
 
     @property
     def used(self) -> int:
@@ -120,7 +120,7 @@ class HostMemory:
 
     # ---------------------------------------------------------------------------------------------------------- reading
 
-    def get(self, key: ObjectKey, size: int, *, within: float, abort: Transfer | None = None) -> Held:
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
         """See `Source.get`. The bytes are the buffer itself."""
         if abort is not None and abort.is_set():
             raise AbortedError(f"reading {key.text} was aborted", remedy="nobody waits for it")
@@ -134,15 +134,15 @@ class HostMemory:
             self.counts.leases += 1
             self.counts.read_bytes += data.nbytes
         if abort is not None:
-            abort.came(data.nbytes)
+            abort.add_received(data.nbytes)
         return _Leased(self, entry, data)
 
-    def stat(self, key: ObjectKey, *, within: float) -> Stored | None:
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """See `Source.stat`."""
         with self._lock:
             self._check_open()
             entry = self._books.get(key)
-            return None if entry is None else Stored(entry.size)
+            return None if entry is None else StoredObject(entry.size)
 
     def _release(self, entry: Entry) -> None:
         with self._lock:
@@ -153,12 +153,12 @@ class HostMemory:
 
     # ---------------------------------------------------------------------------------------------------------- writing
 
-    def put(self, key: ObjectKey, parts: Parts, *, within: float) -> Stored:
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
         """See `Tier.put`; as durable as this process."""
         size = size_of(parts)
         with self._lock:
-            if not self._copied.wait_for(lambda: key not in self._copying, within):
-                raise SlowTierError(f"{key.text} is being copied by another thread", remedy="try again")
+            if not self._copied.wait_for(lambda: key not in self._copying, timeout_s):
+                raise TierTimeoutError(f"{key.text} is being copied by another thread", remedy="try again")
             found, gone, refused = self._room(key, size)
             if found is None and refused is None:
                 self._books.reserve(size)
@@ -179,10 +179,10 @@ class HostMemory:
                 self._copied.notify_all()
                 if data is not None and not self._closed:
                     self._add(key, data, None)
-        self._on_here(key)
-        return Stored(size, created=True)
+        self._on_added(key)
+        return StoredObject(size, created=True)
 
-    def adopt(self, key: ObjectKey, data: memoryview, *, verified: bool) -> Stored:
+    def adopt(self, key: ObjectKey, data: memoryview, *, verified: bool) -> StoredObject:
         """Takes a whole object over without copying; `data` must not change any more. Raises TierFullError.
 
         verified: these bytes have been found good (or hashed where they were made).
@@ -191,7 +191,7 @@ class HostMemory:
         with self._lock:
             found, gone, refused = self._room(key, data.nbytes)
             if key in self._copying:
-                found = Stored(data.nbytes)
+                found = StoredObject(data.nbytes)
             if found is None and refused is None:
                 self._add(key, data, identity)
             self._gauge()
@@ -200,15 +200,15 @@ class HostMemory:
             raise refused
         if found is not None:
             return found
-        self._on_here(key)
-        return Stored(data.nbytes, created=True)
+        self._on_added(key)
+        return StoredObject(data.nbytes, created=True)
 
-    def _room(self, key: ObjectKey, size: int) -> tuple[Stored | None, list[Entry], TierFullError | None]:
+    def _room(self, key: ObjectKey, size: int) -> tuple[StoredObject | None, list[Entry], TierFullError | None]:
         """What is here already, or room for it (evicting others, which are returned), or why there is none."""
         self._check_open()
         entry = self._books.get(key)
         if entry is not None:
-            return Stored(entry.size), [], None
+            return StoredObject(entry.size), [], None
         gone: list[Entry] = []
         while size <= self.cap < self.used + size and (victim := self._books.victim()) is not None:
             self.counts.evicted_objects += 1
@@ -236,7 +236,7 @@ class HostMemory:
 
     # --------------------------------------------------------------------------------------------------------- removing
 
-    def remove(self, key: ObjectKey, *, within: float) -> None:
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """See `Tier.remove`."""
         self._take_out(key)
 
@@ -265,7 +265,7 @@ class HostMemory:
 
     def _tell(self, gone: list[Entry]) -> None:
         for entry in gone:
-            self._on_gone(entry.key)
+            self._on_removed(entry.key)
 
     def _gauge(self) -> None:
         self.counts.used_bytes, self.counts.objects = self.used, len(self._books)
@@ -288,7 +288,7 @@ class HostMemory:
 class _Leased:
     """A buffer under a lease."""
 
-    def __init__(self, memory: HostMemory, entry: Entry, data: memoryview) -> None:
+    def __init__(self, memory: RamTier, entry: Entry, data: memoryview) -> None:
         self._memory, self._entry, self.data = memory, entry, data
         self._released = threading.Lock()
 

@@ -1,13 +1,13 @@
 """The chunk directory: objects as files on the worker's SSD, read in place.
 
-Reads map the file (`Held.data` is the page cache itself) under a lease; a leased file is never evicted, and removing it
+Reads map the file (`ObjectBuffer.data` is the page cache itself) under a lease; a leased file is never evicted, and removing it
 waits for the last lease. One cap per directory, kept exactly over what lies there and what is being written, and the
 file system is asked before each write, since others use it too: `keep_free` bytes stay free. Too little room evicts;
 where nothing can be evicted the tier stops taking files, counted, and inference goes on. The disk filling up in the
 middle of a write is the same case, found later: the tier then rests for a while.
 
-Damaged files are moved to the quarantine, never served again, and `on_gone` tells whoever keeps the replica facts;
-evicted and vanished files likewise. `on_gone` is called from any thread and without the lock.
+Damaged files are moved to the quarantine, never served again, and `on_removed` tells whoever keeps the replica facts;
+evicted and vanished files likewise. `on_removed` is called from any thread and without the lock.
 
 The directory may be emptied or deleted while in use: the next write or failed read recreates it and forgets the lost
 files. Tier methods report disk errors as `TierError`, never as `OSError`, so callers carry on with other tiers.
@@ -25,18 +25,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from libs.chunks.books import Books, Entry
-from libs.chunks.cost import CostMeter, Price
-from libs.chunks.directory_files import DirectoryFiles, Mapped, drop_cached, read_through, sync_folder
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.errors import (
     AbortedError,
     DirectoryError,
     MissingObjectError,
-    SlowTierError,
     TierClosedError,
     TierFullError,
+    TierTimeoutError,
 )
-from libs.chunks.tier import Held, Parts, Stored, TierKind, Transfer, size_of
+from libs.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
+from libs.chunks.tiers.cache_index import CacheIndex, Entry
+from libs.chunks.tiers.ssd_files import DirectoryFiles, Mapped, drop_cached, read_through, sync_folder
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 
@@ -44,8 +44,8 @@ _LOG = logging.getLogger(__name__)
 
 _WARN_EVERY_S = 300.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_GUESS = Price(latency_ms=0.5, bytes_per_ms=800_000)
-_RELOAD = Price(latency_ms=5.0, bytes_per_ms=200_000)
+_GUESS = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
+_RELOAD = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
 
 
 def _counter(about: str, kind: str = "counter") -> int:
@@ -54,7 +54,7 @@ def _counter(about: str, kind: str = "counter") -> int:
 
 
 @dataclass
-class DirectoryCounts:
+class SsdCounts:
     """Counters of one chunk directory."""
 
     used_bytes: int = _counter("Bytes of files in the chunk directory, those being written included", "gauge")
@@ -74,14 +74,14 @@ class DirectoryCounts:
     leftovers: int = _counter("Files without a valid name found at start and moved aside")
 
 
-class LocalDirectory:
+class SsdTier:
     """The SSD tier.
 
     Args:
         cap: bytes of object files, those being written included.
         keep_free: bytes of the file system left to others.
         reload_ms: what bringing back a file of so many bytes from elsewhere would cost; ranks evictions.
-        on_gone: told of each file that is no longer there (evicted, quarantined, vanished, removed).
+        on_removed: told of each file that is no longer there (evicted, quarantined, vanished, removed).
         rest_s: after a full disk, how long no file is taken.
 
     Raises DirectoryError, DirectoryInUseError.
@@ -95,13 +95,13 @@ class LocalDirectory:
         *,
         cap: int,
         keep_free: int = 0,
-        reload_ms: Callable[[int], float] = _RELOAD.ms,
-        on_gone: Callable[[ObjectKey], None] = lambda key: None,
+        reload_ms: Callable[[int], float] = _RELOAD.predict_ms,
+        on_removed: Callable[[ObjectKey], None] = lambda key: None,
         rest_s: float = 10.0,
     ) -> None:
         self._files = DirectoryFiles(root)
-        self._index = Books(cap, reload_ms)
-        self._keep_free, self._on_gone, self._rest_s = keep_free, on_gone, rest_s
+        self._index = CacheIndex(cap, reload_ms)
+        self._keep_free, self._on_removed, self._rest_s = keep_free, on_removed, rest_s
         self.meter = CostMeter(_GUESS)
         self._lock = threading.Lock()
         self._written = threading.Condition(self._lock)
@@ -109,11 +109,11 @@ class LocalDirectory:
         self._resting_until = 0.0
         self._next_warning = 0.0
         self._closed = False
-        self.counts = DirectoryCounts(cap_bytes=cap)
+        self.counts = SsdCounts(cap_bytes=cap)
         self._load()
 
     @property
-    def node(self) -> str:
+    def volume_id(self) -> str:
         """The directory's UUID."""
         return self._files.node
 
@@ -208,7 +208,7 @@ class LocalDirectory:
         finally:
             path.unlink(missing_ok=True)
 
-    def get(self, key: ObjectKey, size: int, *, within: float, abort: Transfer | None = None) -> Held:
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
         """See `Tier.get`. The bytes are a mapping of the file; a file that was cut short is returned as it is."""
         if abort is not None and abort.is_set():
             raise AbortedError(f"reading {key.text} was aborted", remedy="nobody waits for it")
@@ -233,15 +233,15 @@ class LocalDirectory:
             ) from error
         self.counts.read_bytes += mapped.data.nbytes
         if abort is not None:
-            abort.came(mapped.data.nbytes)
+            abort.add_received(mapped.data.nbytes)
         return _Leased(self, entry, mapped)
 
-    def stat(self, key: ObjectKey, *, within: float) -> Stored | None:
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """See `Tier.stat`."""
         with self._lock:
             self._check_open()
             entry = self._index.get(key)
-            return None if entry is None else Stored(entry.size)
+            return None if entry is None else StoredObject(entry.size)
 
     def _release(self, entry: Entry, *, vanished: bool = False) -> None:
         gone = False
@@ -258,18 +258,20 @@ class LocalDirectory:
 
     # ---------------------------------------------------------------------------------------------------------- writing
 
-    def put(self, key: ObjectKey, parts: Parts, *, within: float) -> Stored:
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
         """See `Tier.put`. Returns after the file and its folder are synced."""
         size = size_of(parts)
-        if not self._files.intact() or (self.stat(key, within=within) is not None and not self._files.exists(key)):
+        if not self._files.intact() or (
+            self.stat(key, timeout_s=timeout_s) is not None and not self._files.exists(key)
+        ):
             self._recover()
         with self._lock:
-            if not self._written.wait_for(lambda: key not in self._writing, within):
-                raise SlowTierError(f"{key.text} is being written by another thread", remedy="check the disk")
+            if not self._written.wait_for(lambda: key not in self._writing, timeout_s):
+                raise TierTimeoutError(f"{key.text} is being written by another thread", remedy="check the disk")
             self._check_open()
             entry = self._index.get(key)
             if entry is not None:
-                return Stored(entry.size)
+                return StoredObject(entry.size)
             gone, refused = self._reserve(key, size)
         self._tell(gone)
         if refused is not None:
@@ -301,9 +303,9 @@ class LocalDirectory:
             for folder in changed:
                 sync_folder(folder)
         except OSError as error:
-            self.remove(key, within=within)
+            self.remove(key, timeout_s=timeout_s)
             raise self._write_failed(key, size, error) from error
-        return Stored(size, created=True)
+        return StoredObject(size, created=True)
 
     def _reserve(self, key: ObjectKey, size: int) -> tuple[list[Entry], DirectoryError | TierFullError | None]:
         """Takes room for a file, evicting others, which are returned; or says why there is none."""
@@ -378,7 +380,7 @@ class LocalDirectory:
 
     # --------------------------------------------------------------------------------------------------------- removing
 
-    def remove(self, key: ObjectKey, *, within: float) -> None:
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """See `Tier.remove`: a file that is being read goes with its last lease."""
         with self._lock:
             self._check_open()
@@ -415,7 +417,7 @@ class LocalDirectory:
 
     def _tell(self, gone: list[Entry]) -> None:
         for entry in gone:
-            self._on_gone(entry.key)
+            self._on_removed(entry.key)
 
     def _gauge(self) -> None:
         self.counts.used_bytes, self.counts.files = self.used, len(self._index)
@@ -434,7 +436,7 @@ class LocalDirectory:
 class _Leased:
     """A mapped file under a lease."""
 
-    def __init__(self, directory: LocalDirectory, entry: Entry, mapped: Mapped) -> None:
+    def __init__(self, directory: SsdTier, entry: Entry, mapped: Mapped) -> None:
         self._directory, self._entry, self._mapped = directory, entry, mapped
         self._released = threading.Lock()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
-from libs.chunks.tier import Held, Source, Transfer, Wanted
+from libs.chunks.tiers.base import ExpectedObject, ObjectBuffer, Source, Transfer
 from libs.continuation.errors import ObjectError, SwappedObjectError, TokenMismatchError
 from libs.continuation.hashing import Tokens, pack_tokens
 from libs.continuation.object_format import TOKENS_TENSOR
@@ -18,34 +18,36 @@ from libs.continuation.objects import ObjectView, open_object, view_object
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class VerifiedObject:
     """A verified object in place. `fresh`: every byte was hashed just now."""
 
     view: ObjectView
-    held: Held
-    fresh: bool
+    buffer: ObjectBuffer
+    hashed: bool
 
     def release(self) -> None:
         """Ends the view, then gives the bytes back."""
         with suppress(BufferError):  # an array still looks at the bytes; they go with it
             self.view.release()
-        self.held.release()
+        self.buffer.release()
 
 
-def open_verified(source: Source, wanted: Wanted, *, within: float, abort: Transfer | None = None) -> Opened:
+def open_verified(
+    source: Source, wanted: ExpectedObject, *, timeout_s: float, abort: Transfer | None = None
+) -> VerifiedObject:
     """Raises TierError, or ObjectError after the tier has been told to reject the bytes.
 
     Bytes that were hashed count for the tier's price; those verified before come from the page cache, at no price.
     """
     with source.meter.reading() as read:
-        opened = _open(source, wanted, within, abort)
-        if opened.fresh:
+        opened = _open(source, wanted, timeout_s, abort)
+        if opened.hashed:
             read.bytes = opened.view.data.nbytes
     return opened
 
 
-def _open(source: Source, wanted: Wanted, within: float, abort: Transfer | None) -> Opened:
-    held = source.get(wanted.key, wanted.size, within=within, abort=abort)
+def _open(source: Source, wanted: ExpectedObject, timeout_s: float, abort: Transfer | None) -> VerifiedObject:
+    held = source.get(wanted.key, wanted.size, timeout_s=timeout_s, abort=abort)
     fresh = not held.verified
     try:
         view = _verified(held, wanted) if fresh else _seen_before(held, wanted)
@@ -57,7 +59,7 @@ def _open(source: Source, wanted: Wanted, within: float, abort: Transfer | None)
     except BaseException:
         held.release()
         raise
-    return Opened(view, held, fresh)
+    return VerifiedObject(view, held, fresh)
 
 
 def check_tokens(view: ObjectView, tokens: Tokens) -> None:
@@ -66,7 +68,7 @@ def check_tokens(view: ObjectView, tokens: Tokens) -> None:
         raise TokenMismatchError(f"object {view.metadata.hash} holds other token ids than the prompt: recompute")
 
 
-def _verified(held: Held, wanted: Wanted) -> ObjectView:
+def _verified(held: ObjectBuffer, wanted: ExpectedObject) -> ObjectView:
     view = open_object(
         held.data, metadata=wanted.metadata, group=wanted.group, content=wanted.content, tokens=wanted.tokens
     )
@@ -74,7 +76,7 @@ def _verified(held: Held, wanted: Wanted) -> ObjectView:
     return view
 
 
-def _seen_before(held: Held, wanted: Wanted) -> ObjectView:
+def _seen_before(held: ObjectBuffer, wanted: ExpectedObject) -> ObjectView:
     view = view_object(held.data)
     try:
         if view.metadata != wanted.metadata or view.group != wanted.group:

@@ -21,9 +21,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from libs.chunks.books import Identity
 from libs.chunks.errors import DirectoryError, DirectoryInUseError
-from libs.chunks.tier import Parts
+from libs.chunks.tiers.base import Parts
+from libs.chunks.tiers.cache_index import Identity
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 

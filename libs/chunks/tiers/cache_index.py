@@ -36,7 +36,7 @@ class Entry:
     verified: Identity | None = None
 
 
-class Books:
+class CacheIndex:
     """Sizes in bytes. `reload_ms(size)`: what bringing an object of that size back would cost."""
 
     def __init__(self, cap: int, reload_ms: Callable[[int], float]) -> None:

@@ -40,7 +40,7 @@ class TierKind(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredObject:
     """What lies under a key. `etag` as the store answered, empty elsewhere; `created`: this call wrote it."""
 
     size: int
@@ -49,7 +49,7 @@ class Stored:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ExpectedObject:
     """The object a restore asks for: its name, its shape, its content id, and the prompt's own tokens."""
 
     metadata: ObjectMetadata
@@ -75,14 +75,14 @@ class Transfer(threading.Event):
 
     def __init__(self) -> None:
         super().__init__()
-        self.moved = 0
+        self.received_bytes = 0
         self._hooks: list[Callable[[], object]] = []
         self._guard = threading.Lock()
 
-    def came(self, count: int) -> None:
+    def add_received(self, count: int) -> None:
         """So many bytes more."""
         with self._guard:
-            self.moved += count
+            self.received_bytes += count
 
     def set(self) -> None:
         """Ends the read. Idempotent."""
@@ -106,7 +106,7 @@ class Transfer(threading.Event):
                 self._hooks.remove(hook)
 
 
-class Held(Protocol):
+class ObjectBuffer(Protocol):
     """Bytes in place. They neither move nor change before `release`, which is idempotent."""
 
     @property
@@ -122,7 +122,7 @@ class Held(Protocol):
     def release(self) -> None: ...
 
 
-class MemoryHeld:
+class OwnedBuffer:
     """Bytes in this process's memory alone."""
 
     def __init__(self, data: memoryview) -> None:
@@ -142,11 +142,11 @@ class Source(Protocol):
     @property
     def kind(self) -> TierKind: ...
 
-    def get(self, key: ObjectKey, size: int, *, within: float, abort: Transfer | None = None) -> Held:
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
         """The object's bytes; `size` is what the caller expects. `abort`: see Transfer."""
         ...
 
-    def stat(self, key: ObjectKey, *, within: float) -> Stored | None:
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """None: not there."""
         ...
 
@@ -167,12 +167,12 @@ class Source(Protocol):
 class Tier(Source, Protocol):
     """What can be written too. See the module."""
 
-    def put(self, key: ObjectKey, parts: Parts, *, within: float) -> Stored:
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
         """Makes the object durable (as far as the medium goes) unless it is there. TierFullError without room."""
         ...
 
-    def remove(self, key: ObjectKey, *, within: float) -> None:
-        """Idempotent. Held bytes stay valid."""
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
+        """Idempotent. ObjectBuffer bytes stay valid."""
         ...
 
 

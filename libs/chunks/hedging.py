@@ -16,7 +16,7 @@ _LEAST_RATIO = 2.0
 _UNMEASURED_RATIO = 4.0
 
 
-class Patience:
+class HedgeDelay:
     """Thread-safe. floor_ms: never late before; most_ms: late by then, if that is later than floor_ms."""
 
     def __init__(self, floor_ms: float = 100.0, most_ms: float = 1_000.0) -> None:

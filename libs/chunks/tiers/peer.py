@@ -20,21 +20,21 @@ from typing import TypeVar
 import grpc
 import numpy as np
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.errors import (
     AbortedError,
     BusyPeerError,
     MissingObjectError,
-    OtherObjectError,
     ServerFailedError,
-    SlowTierError,
+    SizeMismatchError,
     StaleEpochError,
     TierClosedError,
     TierError,
+    TierTimeoutError,
     UnreachableError,
 )
 from libs.chunks.gate import ByteGate
-from libs.chunks.tier import Held, MemoryHeld, Stored, TierKind, Transfer
+from libs.chunks.tiers.base import ObjectBuffer, OwnedBuffer, StoredObject, TierKind, Transfer
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.contracts.segue.v1 import worker_pb2 as pb
@@ -44,7 +44,7 @@ from libs.supervision import spawn
 T = TypeVar("T")
 
 PIECE_BYTES = 1 << 20
-_GUESS = Price(latency_ms=2.0, bytes_per_ms=200_000)
+_GUESS = ReadCost(latency_ms=2.0, bytes_per_ms=200_000)
 _CHANNELS = 64
 _PATIENCE_S = 1.0
 """Beyond its deadline, how long a call may take to notice it."""
@@ -96,18 +96,18 @@ class PeerClient:
         """The worker process at HOST:PORT."""
         return Peer(self, address, epoch)
 
-    async def probe(self, peer: Peer, within: float = 2.0) -> None:
+    async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
         """Measures the way to a peer by asking it for what nobody has. Raises TierError."""
         started = self._loop.time()
-        if await self.stat(peer, _NO_CHUNK, within) is None:
+        if await self.stat(peer, _NO_CHUNK, timeout_s) is None:
             self.meter.observe(1, (self._loop.time() - started) * 1e3)
 
     async def fetch(
-        self, peer: Peer, key: ObjectKey, size: int, within: float, transfer: Transfer | None
+        self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
     ) -> memoryview:
         """The object's bytes. Raises TierError."""
         what = f"get of {key.text} from {peer.address}"
-        async with _Deadline(within, what):
+        async with _Deadline(timeout_s, what):
             self.counts.waiting += 1
             try:
                 await self._slots.acquire()
@@ -121,7 +121,7 @@ class PeerClient:
             self.counts.fetching += 1
             self.counts.fetch_bytes = self._gate.used
             try:
-                data = await self._collect(peer, key, size, within, transfer)
+                data = await self._collect(peer, key, size, timeout_s, transfer)
             finally:
                 self.counts.fetching -= 1
                 self._slots.release()
@@ -131,16 +131,16 @@ class PeerClient:
         return data
 
     async def _collect(
-        self, peer: Peer, key: ObjectKey, size: int, within: float, transfer: Transfer | None
+        self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
     ) -> memoryview:
         target = np.empty(size, np.uint8).data
         at = 0
         with self._stub(peer) as stub:
-            call = stub.FetchChunk(_request(peer, key), timeout=within)
+            call = stub.FetchChunk(_request(peer, key), timeout=timeout_s)
             try:
                 async for piece in call:
                     if piece.size != size:
-                        raise OtherObjectError(
+                        raise SizeMismatchError(
                             f"{peer.address} has {piece.size} bytes of {key.text} where {size} were expected",
                             remedy="take another source",
                         )
@@ -154,7 +154,7 @@ class PeerClient:
                     at += count
                     self.counts.read_bytes += count
                     if transfer is not None:
-                        transfer.came(count)
+                        transfer.add_received(count)
             except grpc.aio.AioRpcError as error:
                 raise self._translated(error, peer, key) from error
             finally:
@@ -165,17 +165,17 @@ class PeerClient:
             )
         return target
 
-    async def stat(self, peer: Peer, key: ObjectKey, within: float) -> Stored | None:
+    async def stat(self, peer: Peer, key: ObjectKey, timeout_s: float) -> StoredObject | None:
         """Its size there, or None."""
         request = _request(peer, key)
         request.length = 1
-        async with _Deadline(within, f"stat of {key.text} at {peer.address}"):
+        async with _Deadline(timeout_s, f"stat of {key.text} at {peer.address}"):
             with self._stub(peer) as stub:
-                call = stub.FetchChunk(request, timeout=within)
+                call = stub.FetchChunk(request, timeout=timeout_s)
                 try:
                     async for piece in call:
-                        return Stored(piece.size)
-                    return Stored(0)
+                        return StoredObject(piece.size)
+                    return StoredObject(0)
                 except grpc.aio.AioRpcError as error:
                     if error.code() is grpc.StatusCode.NOT_FOUND:
                         return None
@@ -220,7 +220,7 @@ class PeerClient:
                 self.counts.busy += 1
                 return BusyPeerError(where, remedy="take another source")
             case grpc.StatusCode.DEADLINE_EXCEEDED:
-                return SlowTierError(where, remedy="check the peer's load and the network")
+                return TierTimeoutError(where, remedy="check the peer's load and the network")
             case grpc.StatusCode.UNAVAILABLE:
                 self.counts.failed += 1
                 return UnreachableError(where, remedy="check the peer and the network")
@@ -228,21 +228,21 @@ class PeerClient:
                 self.counts.failed += 1
                 return ServerFailedError(where, remedy="check the peer's log")
 
-    def call(self, work: Callable[[], object], within: float, what: str, transfer: Transfer | None) -> object:
+    def call(self, work: Callable[[], object], timeout_s: float, what: str, transfer: Transfer | None) -> object:
         """From a thread: runs a coroutine of this client on its loop. Raises TierError."""
         if self._closed or self._loop.is_closed():
             raise TierClosedError("the peer client is closed", remedy="open it again")
         future: Future[object] = asyncio.run_coroutine_threadsafe(work(), self._loop)  # type: ignore[arg-type]
         try:
             if transfer is None:
-                return future.result(within + _PATIENCE_S)
+                return future.result(timeout_s + _PATIENCE_S)
             with transfer.ending(future.cancel):
-                return future.result(within + _PATIENCE_S)
+                return future.result(timeout_s + _PATIENCE_S)
         except CancelledError:
             raise AbortedError(f"{what} was aborted", remedy="nobody waits for it") from None
         except TimeoutError as error:
             future.cancel()
-            raise SlowTierError(f"{what} took too long", remedy="check the peer and the network") from error
+            raise TierTimeoutError(f"{what} took too long", remedy="check the peer and the network") from error
 
     async def aclose(self) -> None:
         """Ends what is under way and closes the channels."""
@@ -267,36 +267,38 @@ class Peer:
         """Of all peers together: which of them is slow shows by hedging."""
         return self._client.meter
 
-    def get(self, key: ObjectKey, size: int, *, within: float, abort: Transfer | None = None) -> Held:
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
         """See `Source.get`. Never on the client's own event loop."""
         self._check_open()
         what = f"get of {key.text} from {self.address}"
         if abort is not None and abort.is_set():
             raise AbortedError(f"{what} was aborted", remedy="nobody waits for it")
         try:
-            data = self._client.call(lambda: self._client.fetch(self, key, size, within, abort), within, what, abort)
-        except SlowTierError:
+            data = self._client.call(
+                lambda: self._client.fetch(self, key, size, timeout_s, abort), timeout_s, what, abort
+            )
+        except TierTimeoutError:
             self._client.counts.slow += 1
             raise
         assert isinstance(data, memoryview)
-        return MemoryHeld(data)
+        return OwnedBuffer(data)
 
-    def stat(self, key: ObjectKey, *, within: float) -> Stored | None:
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """See `Source.stat`."""
         self._check_open()
         what = f"stat of {key.text} at {self.address}"
-        found = self._client.call(lambda: self._client.stat(self, key, within), within, what, None)
-        assert found is None or isinstance(found, Stored)
+        found = self._client.call(lambda: self._client.stat(self, key, timeout_s), timeout_s, what, None)
+        assert found is None or isinstance(found, StoredObject)
         return found
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
         """Counted only: the peer finds the damage itself when it reads its own."""
         self._client.counts.rejected += 1
 
-    def probe(self, within: float = 2.0) -> None:
+    def probe(self, timeout_s: float = 2.0) -> None:
         """See `PeerClient.probe`."""
         self._check_open()
-        self._client.call(lambda: self._client.probe(self, within), within, f"probe of {self.address}", None)
+        self._client.call(lambda: self._client.probe(self, timeout_s), timeout_s, f"probe of {self.address}", None)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -322,10 +324,10 @@ class _Used:
 
 
 class _Deadline:
-    """`asyncio.timeout` that ends in SlowTierError."""
+    """`asyncio.timeout` that ends in TierTimeoutError."""
 
-    def __init__(self, within: float, what: str) -> None:
-        self._timeout, self._what = asyncio.timeout(within), what
+    def __init__(self, timeout_s: float, what: str) -> None:
+        self._timeout, self._what = asyncio.timeout(timeout_s), what
 
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
@@ -334,7 +336,7 @@ class _Deadline:
         try:
             await self._timeout.__aexit__(kind, error, trace)  # type: ignore[arg-type]
         except TimeoutError as late:
-            raise SlowTierError(f"{self._what} took too long", remedy="check the peer and the network") from late
+            raise TierTimeoutError(f"{self._what} took too long", remedy="check the peer and the network") from late
 
 
 def _request(peer: Peer, key: ObjectKey) -> pb.FetchChunkRequest:
