@@ -1,7 +1,12 @@
-"""The `segue` command line."""
+"""The `segue` command line.
+
+`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `cache`, `decisions` and `sim` each implement one.
+`embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the commands that
+call a service. `exactness` and `reference` compare generated tokens with transformers.
+"""
 
 import os
 
-# Children are started while gRPC channels are open, and gRPC's fork handlers may crash them between fork and exec.
-# Nothing here forks without exec. Read when gRPC is first used, so it stands before anything that imports it.
+# Child processes start while gRPC channels are open, and gRPC's fork handlers can crash them between fork and exec.
+# Segue never forks without exec, so the handlers are not needed. This must be set before gRPC is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -1,4 +1,4 @@
-"""The `segue` command."""
+"""Declare the `segue` commands and their options."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ Workers = Annotated[int, typer.Option(min=1, max=64, metavar="N", help="Workers 
 
 def _device(value: str) -> str:
     if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", value):
-        raise typer.BadParameter(f"{value!r} is no device: give auto, cpu, cuda or cuda:N")
+        raise typer.BadParameter(f"{value!r} is not a device: use auto, cpu, cuda or cuda:N")
     return value
 
 
 Device = Annotated[str, typer.Option(metavar="DEVICE", callback=_device, help="auto, cpu, cuda or cuda:N.")]
 Threads = Annotated[
     int | None,
-    typer.Option(min=1, metavar="N", help="Threads of each worker.", show_default="cores / workers"),
+    typer.Option(min=1, metavar="N", help="Compute threads per worker.", show_default="cores / workers"),
 ]
-State = Annotated[Path, typer.Option(metavar="FOLDER", help="Folder of everything the cluster keeps.")]
+State = Annotated[Path, typer.Option(metavar="FOLDER", help="Folder for the cluster's data and logs.")]
 Fresh = Annotated[bool, typer.Option("--fresh", help="Delete everything in the state folder first.")]
 Otlp = Annotated[str | None, typer.Option(metavar="URL", help="OTLP/gRPC collector for traces, as http://HOST:PORT.")]
 
@@ -87,11 +87,11 @@ def up(
             min=0,
             max=65_535,
             metavar="PORT",
-            help="Port of the API; 0: any free one.",
+            help="Port of the API; 0 chooses a free one.",
             show_default="8000, or a free one",
         ),
     ] = None,
-    echo: Annotated[bool, typer.Option("--echo", help="Model-free workers with declared costs.")] = False,
+    echo: Annotated[bool, typer.Option("--echo", help="Run echo workers, which need no model.")] = False,
     chat_template: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
@@ -144,16 +144,16 @@ def chat(
 def demo(
     model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEMO_MODEL,
     device: Device = "auto",
-    echo: Annotated[bool, typer.Option("--echo", help="The same path without a model, in seconds.")] = False,
+    echo: Annotated[bool, typer.Option("--echo", help="Run a short version that needs no model.")] = False,
     threads: Threads = None,
     report: Annotated[
-        Path, typer.Option(metavar="FOLDER", help="For demo.json, .png and .log (with --echo: demo-echo.json, …).")
+        Path, typer.Option(metavar="FOLDER", help="Folder for the JSON report, the chart and the log.")
     ] = Path("reports"),
 ) -> None:
-    """Watch a conversation survive a killed worker, token for token; fails if any claim does."""
+    """Watch a conversation survive killed workers, and check every token against transformers."""
     from cli.demo import command
 
-    raise typer.Exit(command.run(model=model, device=device, echo=echo, threads=threads, report=report))
+    raise typer.Exit(command.run(model=model, device=device, echo=echo, threads=threads, report_dir=report))
 
 
 def _bypass_proxy_for_loopback() -> None:

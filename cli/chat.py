@@ -12,6 +12,7 @@ import openai
 from openai.types.chat import ChatCompletionMessageParam
 
 from cli.connection import console, fail
+from cli.output import tier_label
 
 
 class Conversation:
@@ -68,7 +69,7 @@ def status_line(served: Mapping[str, Any]) -> str:
 
 def _reuse(attempt: Mapping[str, Any]) -> str:
     return (
-        f"{attempt.get('worker', 'unknown worker')} · tier {attempt.get('tier', 'unknown')} · "
+        f"{attempt.get('worker', 'unknown worker')} · tier {tier_label(attempt.get('tier', 'unknown'))} · "
         f"{attempt['cached_tokens']} cached, {attempt['computed_tokens']} computed"
     )
 

@@ -1,4 +1,4 @@
-"""A connection to a service for one command: its options, the call, and errors as a person reads them."""
+"""Connect a command to a gRPC service: the shared address and TLS options, and one-line error messages."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from libs.service.transport import Transport
 
 T = TypeVar("T")
 
-# Progress and words go here, so that standard output holds the answer alone.
+# Messages and progress go to standard error, so that the result on standard output can be piped.
 console = Console(stderr=True)
 
 LOCAL_DEFAULT = "the running local cluster"
 
-_GROUP = ContextVar("group", default="segue")
+_COMMAND_NAME = ContextVar("command_name", default="segue")
 
 
 @dataclass(frozen=True)
@@ -42,18 +42,22 @@ class Target:
 
 Catalog = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", envvar="SEGUE_CATALOG", help="Any catalog replica.", show_default=LOCAL_DEFAULT),
+    typer.Option(
+        metavar="HOST:PORT", envvar="SEGUE_CATALOG", help="Address of the catalog.", show_default=LOCAL_DEFAULT
+    ),
 ]
 CaFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", envvar="SEGUE_TLS_CA_FILE", help="For TLS: as the services'.")
+    Path | None,
+    typer.Option(metavar="FILE", envvar="SEGUE_TLS_CA_FILE", help="CA certificate that verifies the service."),
 ]
 CertFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", envvar="SEGUE_TLS_CERT_FILE", help="For TLS: the certificate.")
+    Path | None, typer.Option(metavar="FILE", envvar="SEGUE_TLS_CERT_FILE", help="Client certificate for mutual TLS.")
 ]
 KeyFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", envvar="SEGUE_TLS_KEY_FILE", help="For TLS: its private key.")
+    Path | None,
+    typer.Option(metavar="FILE", envvar="SEGUE_TLS_KEY_FILE", help="Private key of the client certificate."),
 ]
-Json = Annotated[bool, typer.Option("--json", help="One JSON document on standard output, no tables.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")]
 
 
 def connect(
@@ -63,8 +67,8 @@ def connect(
     cert_file: CertFile = None,
     key_file: KeyFile = None,
 ) -> None:
-    """The options before a command of a group that talks to the catalog: its callback."""
-    _GROUP.set(f"segue {context.info_name}")
+    """Store the connection options in `context.obj`. Command groups that call the catalog use this as callback."""
+    _COMMAND_NAME.set(f"segue {context.info_name}")
     context.obj = Target(catalog, ca_file, cert_file, key_file)
 
 
@@ -75,11 +79,21 @@ def run(
     stub: Callable[[grpc.aio.Channel], Any] = catalog_pb2_grpc.CatalogStub,
     what: str = "catalog",
 ) -> T:
-    """`command` with the generated client; typer.Exit(1) with one line on standard error if it fails."""
+    """Open a channel, run `command` with a client on it, and return its result.
+
+    Args:
+        target: The service to connect to.
+        command: Receives the client.
+        stub: The generated client class.
+        what: The service's name in error messages.
+
+    Raises:
+        typer.Exit: If a call fails, after printing one line to standard error.
+    """
     # The address is resolved here and not in `connect`, so that a subcommand's --help works without a cluster.
     address = target.address or local_cluster("--catalog HOST:PORT").catalog
 
-    async def connected() -> T:
+    async def run_on_channel() -> T:
         transport = Transport(ca_file=target.ca_file, cert_file=target.cert_file, key_file=target.key_file)
         channel = open_channel(address, transport)
         try:
@@ -88,11 +102,11 @@ def run(
             await channel.close(None)
 
     try:
-        return asyncio.run(connected())
+        return asyncio.run(run_on_channel())
     except grpc.aio.AioRpcError as error:
-        known = read_error(error)
-        remedy = f": {known.remedy}" if known.remedy and known.remedy not in known.message else ""
-        fail(f"{what} at {address}: {known.message}{remedy}")
+        details = read_error(error)
+        remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
+        fail(f"{what} at {address}: {details.message}{remedy}")
     except StartError as error:
         fail(f"{error}: {error.remedy}")
     except KeyboardInterrupt:
@@ -108,6 +122,6 @@ def local_cluster(option: str) -> LocalCluster:
 
 
 def fail(message: str) -> NoReturn:
-    """Ends the command with exit code 1; the line begins with the group of commands it is of."""
-    sys.stderr.write(f"{_GROUP.get()}: {message}\n")
+    """Print `message` to standard error, prefixed with the command's name, and exit with code 1."""
+    sys.stderr.write(f"{_COMMAND_NAME.get()}: {message}\n")
     raise typer.Exit(1)

@@ -57,12 +57,10 @@ class Comparison:
 
     Attributes:
         differing_tokens: Tokens that differ from the reference's choice, including ties.
-        max_logit_gap: Largest distance of a greedy token's logit from the top logit.
         errors: One message for each difference that a tie does not explain.
     """
 
     differing_tokens: int
-    max_logit_gap: float
     errors: Sequence[str]
 
     @property
@@ -151,4 +149,4 @@ def _apply_tolerances(generation: Generation, reply: Mapping[str, Any]) -> Compa
         errors.append(f"a log-probability is off by {reply['logprob_gap']:g}")
     if generation.logprobs and len(generation.logprobs) != len(generation.output):
         errors.append(f"{len(generation.logprobs)} log-probabilities for {len(generation.output)} tokens")
-    return Comparison(len(reply["mismatches"]), reply["max_gap"], [f"{generation.id}: {error}" for error in errors])
+    return Comparison(len(reply["mismatches"]), [f"{generation.id}: {error}" for error in errors])

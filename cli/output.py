@@ -1,4 +1,4 @@
-"""What commands write: one JSON document on standard output, progress on standard error."""
+"""Output helpers for the commands. Results go to standard output, and progress goes to standard error."""
 
 from __future__ import annotations
 
@@ -12,12 +12,17 @@ from cli.connection import console
 
 
 def print_json(value: Any) -> None:
-    """One document on standard output."""
+    """Write one JSON document to standard output."""
     sys.stdout.write(json.dumps(value, indent=2) + "\n")
 
 
+def tier_label(tier: str) -> str:
+    """Return a tier's display name. The API calls the engine's own memory `gpu`, even on a CPU."""
+    return "device" if tier == "gpu" else tier
+
+
 def bar(silent: bool) -> Progress:
-    """A progress bar on standard error; hidden where that is no terminal, or where silence was asked for."""
+    """Return a progress bar, hidden if `silent` or without a terminal. Its tasks need a `note` field."""
     columns = (
         SpinnerColumn(),
         TextColumn("{task.description}"),

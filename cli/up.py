@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shlex
 import shutil
 import signal
@@ -16,33 +17,12 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeEl
 
 from cli.connection import console
 from cli.discovery import LocalCluster, announce
-from cli.embedded.binaries import BinaryNotFoundError
-from cli.embedded.children import ChildFailedError
-from cli.embedded.cluster import (
-    Cluster,
-    ClusterSpec,
-    NotStateError,
-    PortTakenError,
-    StateLockedError,
-    clear,
-    port_is_free,
-    run_cluster,
-)
+from cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_cluster
 from cli.embedded.logs import ClusterLogs
-from cli.embedded.models import ModelUnavailableError
-from cli.embedded.ports import NoFreePortError
+from cli.embedded.ports import port_is_free
+from cli.embedded.state import clear_state
 
 DEFAULT_PORT = 8_000
-START_ERRORS = (
-    BinaryNotFoundError,
-    ChildFailedError,
-    ModelUnavailableError,
-    NoFreePortError,
-    NotStateError,
-    PortTakenError,
-    StateLockedError,
-)
-"""What can keep a cluster from starting; each text carries the value and the remedy."""
 
 
 def default_port() -> int:
@@ -61,7 +41,7 @@ def curl_example(cluster: Cluster, model: str) -> str:
 
 
 def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
-    """Run a cluster until Ctrl-C or SIGTERM, and return the exit code.
+    """Run a cluster until Ctrl-C, SIGTERM or SIGHUP, and return the exit code.
 
     Args:
         spec: The cluster to run.
@@ -70,7 +50,7 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
     """
     try:
         if fresh:
-            clear(spec.state)
+            clear_state(spec.state)
         with closing(ClusterLogs(spec.state / "logs", console, verbose=verbose)) as logs:
             asyncio.run(_serve(spec, logs))
     except START_ERRORS as error:
@@ -80,36 +60,65 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
         _report(f"{error}: check that the --state folder and the user's cache folder are writable")
         return 1
     except (KeyboardInterrupt, asyncio.CancelledError):
-        _report("interrupted while starting; everything is stopped")
+        _report("interrupted; all processes are stopped")
         return 130
     return 0
 
 
+class _StopSignals:
+    """Turn signals into the shutdown of the task that creates this object.
+
+    The first signal cancels a start that is in progress, or else ends `wait`. A further Ctrl-C cancels the graceful
+    shutdown, which kills the remaining processes. SIGTERM and SIGHUP never do that, because `make` and shells forward
+    them, so they often arrive twice.
+    """
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._serving = False
+        self._stop_requested = asyncio.Event()
+        signals = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` asks to ignore it.
+            signals.append(signal.SIGHUP)
+        for signum in signals:
+            asyncio.get_running_loop().add_signal_handler(signum, self._handle, signum)
+
+    async def wait(self) -> None:
+        """Mark the start as complete, and wait for a signal."""
+        self._serving = True
+        await self._stop_requested.wait()
+
+    def _handle(self, signum: int) -> None:
+        if signum == signal.SIGHUP:
+            # The terminal is gone, and a failed write to it would abort the shutdown.
+            with Path(os.devnull).open("w") as devnull:
+                os.dup2(devnull.fileno(), sys.stderr.fileno())
+        if not self._stop_requested.is_set():
+            self._stop_requested.set()
+            if not self._serving:
+                self._task.cancel()
+        elif signum == signal.SIGINT:
+            self._task.cancel()
+
+
 async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
-    this_task = asyncio.current_task()
-    assert this_task is not None
-    _on_stop_signal(this_task.cancel)
+    stop = _StopSignals()
     async with AsyncExitStack() as stack:
         with _startup_progress() as progress:
             cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
-        stop = asyncio.Event()
-        _on_stop_signal(stop.set)
         addresses = LocalCluster(
             state=spec.state,
             api_url=cluster.base_url,
             router=cluster.router_target,
             catalog=cluster.catalog_target,
-            s3_settings=cluster.s3_settings(),
+            s3_settings=cluster.s3_server.service_settings,
         )
         with announce(addresses):
             print(_summary(cluster, logs.folder), flush=True)
             await stop.wait()
-        _report("stopping; the workers save their KV cache first")
-
-
-def _on_stop_signal(handler: Callable[[], object]) -> None:
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signum, handler)
+        _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
 
 
 @contextmanager

@@ -1,15 +1,15 @@
-"""Real servers shared by every test of a session: one etcd, one S3. Tests keep apart by key prefix.
+"""Options and fixtures for all tests.
 
-A test that kills its server starts one of its own:
-`async with Supervisor() as s: await s.start(EtcdServer.in_dir(folder).spec())`.
+One real etcd and one real MinIO are shared by a whole test session, so each test must use its own key prefix. A test
+that kills a server starts a private one, with `await supervisor.start(EtcdServer.in_dir(folder).spec())`.
 """
 
 from __future__ import annotations
 
 import os
 
-# Tests start processes while gRPC channels are open. gRPC's own fork handlers may crash such a child between fork and
-# exec, and nothing here forks without exec. Read when gRPC is first used.
+# Tests start processes while gRPC channels are open, and gRPC's fork handlers can crash them between fork and exec.
+# This must be set before gRPC is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from collections import Counter
@@ -24,10 +24,12 @@ if TYPE_CHECKING:
     from cli.embedded.minio import MinioServer
     from tests.support.servers import BackgroundSupervisor
 
-# A suite that is green stays green until something changes. `--hypothesis-profile=default` looks for new examples.
-# No deadline: how long an example takes says more of the machine than of the code.
+# Fixed examples keep the suite repeatable; `--hypothesis-profile=default` searches for new ones.
+# There is no deadline, because an example's duration depends on the machine's load.
 settings.register_profile("repeatable", derandomize=True, print_blob=True, deadline=None)
 settings.load_profile("repeatable")
+
+pytest.register_assert_rewrite("tests.support", "tests.e2e.support", "tests.e2e.workload")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -56,7 +58,7 @@ def background_servers() -> Iterator[BackgroundSupervisor]:
 
 @pytest.fixture(scope="session")
 def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> EtcdServer:
-    """A running etcd: `.endpoint` is host:port, `.version`, `.safe_to_kill`."""
+    """The shared etcd server."""
     from cli.embedded.etcd import EtcdServer
 
     server = EtcdServer.in_dir(tmp_path_factory.mktemp("etcd"))
@@ -66,7 +68,7 @@ def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pyte
 
 @pytest.fixture(scope="session")
 def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> MinioServer:
-    """A running S3 server: `.endpoint` is host:port (plain HTTP), `.access_key`, `.secret_key`, `.bucket` exists."""
+    """The shared MinIO server. Its bucket already exists."""
     from cli.embedded.minio import MinioServer
 
     server = MinioServer.in_dir(tmp_path_factory.mktemp("s3"))
@@ -74,14 +76,14 @@ def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest
     return server
 
 
-def unsupported(skips: Iterable[str]) -> dict[str, int]:
-    """How many skips say that this machine cannot do a thing, by reason. Any other reason to skip does not count."""
-    marked = (reason.partition("unsupported here: ")[2].strip().rstrip("')") for reason in skips)
-    return dict(Counter(reason for reason in marked if reason))
+def count_unsupported(skips: Iterable[str]) -> dict[str, int]:
+    """Count the skips whose message starts with "unsupported here: ", by reason."""
+    reasons = (reason.partition("unsupported here: ")[2].strip().rstrip("')") for reason in skips)
+    return dict(Counter(reason for reason in reasons if reason))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Nothing that was left out goes unsaid."""
-    found = unsupported(str(report.longrepr) for report in terminalreporter.stats.get("skipped", ()))
-    for reason, count in found.items():
+    """List the tests that this machine could not run, so that a green run does not hide them."""
+    counts = count_unsupported(str(report.longrepr) for report in terminalreporter.stats.get("skipped", ()))
+    for reason, count in counts.items():
         terminalreporter.write_line(f"unsupported here: {reason} ({count})")

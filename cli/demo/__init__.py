@@ -1,1 +1,5 @@
-"""`segue demo`: a conversation whose worker is killed goes on elsewhere, token for token as if nothing had happened."""
+"""`segue demo`: show that a conversation continues, token for token, when its worker is killed.
+
+`command` starts a temporary cluster and runs `scenario` on it, or `echo` if no model is wanted. The scenarios send
+requests through `api_client`, inspect and disturb the cluster through `admin_client`, and fill in a `report`.
+"""

@@ -1,100 +1,62 @@
-"""The same path without a model: observation, ranking, offer, decline, acceptance, deltas, result, loss and resume.
+"""The script of `segue demo --echo`, which exercises routing and resumption in seconds and without a model.
 
-Echo workers run the real controller, page pool, endpoint and tunnels with declared costs, so this takes seconds.
-There are no bytes, hence no checkpoint and no restore.
+Echo workers speak the real protocol and keep a real prefix cache index, but only pretend to compute. They have no KV
+cache tensors, so this script cannot show checkpoints or restores.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-import urllib.request
-from collections.abc import Callable
 
-from cli.demo.admin_client import Facts
-from cli.demo.api_client import Answer, ApiClient
-from cli.demo.record import PAGE_TOKENS, Record, Turn
-from cli.demo.scenario import demo_text
+import httpx
+
+from cli.demo.admin_client import AdminClient, read_metric
+from cli.demo.api_client import ApiClient
+from cli.demo.report import Report
+from cli.demo.scenario import Narrator, demo_text, stream_through_kill
 from cli.embedded.cluster import Cluster
 
-ECHO_SETTINGS = {"max_control_tasks": "4"}
-"""Of the echo workers: few enough that a burst is declined by one and taken by another."""
-BURST = 24
-STREAM_TOKENS = 64
-KILL_AFTER = 20
-_DECLINES = re.compile(r"^segue_router_declines_total\{[^}]*\}\s+([0-9.e+]+)", re.MULTILINE)
+ECHO_WORKER_SETTINGS = {"max_control_tasks": "4"}
+"""Workers accept so few requests at a time that they have to decline part of the burst."""
+_BURST_REQUESTS = 24
+_REPLY_TOKENS = 24
 
 
-async def run_echo(cluster: Cluster, api: ApiClient, facts: Facts, say: Callable[[str], None]) -> Record:
-    """All scenes on a ready echo cluster."""
-    record = Record()
-    ids = (await api.tokenize(demo_text()))[:600]
+async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator) -> Report:
+    """Run the script on a ready cluster of echo workers."""
+    report = Report()
+    prompt = (await api.tokenize(demo_text()))[:600]
+    workers = sorted(cluster.workers)
 
-    say("observation and ranking")
-    ranked = (await facts.explain(ids)).ranked
-    workers = sorted({candidate.worker for candidate in ranked})
-    record.check("every worker is ranked", workers, sorted(cluster.workers), workers == sorted(cluster.workers))
+    narrate("[1/4] asking the router to rank the workers")
+    ranked = sorted({candidate.worker for candidate in (await admin.explain(prompt)).ranked})
+    report.check("the router ranks every worker", ranked == workers, ranked)
 
-    say("offer, acceptance, deltas, result: cold, then resident")
-    cold = await _turn(record, api, "cold", "computed", ids, 16, 0)
-    follow = cold.answer.served.prompt_token_ids + cold.answer.served.token_ids + ids[:8]
-    record.waits_ms["cold resident"] = await facts.resident(follow)
-    resident = await _turn(record, api, "resident", "same worker", follow, 16, len(cold.answer.processed))
-    computed = resident.answer.served.computed_tokens
-    limit = resident.new_tokens + PAGE_TOKENS
-    record.check("a resident turn computes the new tokens", computed, limit, computed <= limit)
+    narrate("[2/4] sending a cold prompt and its continuation")
+    first = report.add_turn("first turn", await api.complete(prompt, _REPLY_TOKENS))
+    continuation = first.answer.all_tokens + prompt[:8]
+    await admin.wait_until_resident(continuation)
+    second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), first)
+    report.check_reuse(second, "gpu")
 
-    say("a burst: declines, and other candidates")
-    before = await _declines(cluster)
-    burst = await asyncio.gather(*(api.complete(ids[: 40 + n], 24) for n in range(BURST)))
-    declined = await _declines(cluster) - before
-    served = sorted({answer.served.worker for answer in burst})
-    record.check("declined offers", declined, "> 0", declined > 0)
-    record.check("a burst reaches every worker", served, sorted(cluster.workers), served == sorted(cluster.workers))
-    record.check("and all are answered", len(burst), BURST, all(len(one.served.token_ids) == 24 for one in burst))
+    narrate(f"[3/4] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
+    declines_before = await _count_declines(cluster)
+    answers = await asyncio.gather(*(api.complete(prompt[: 40 + n], _REPLY_TOKENS) for n in range(_BURST_REQUESTS)))
+    declines = await _count_declines(cluster) - declines_before
+    used = sorted({answer.served.worker for answer in answers})
+    completed = sum(len(answer.served.token_ids) == _REPLY_TOKENS for answer in answers)
+    report.check("burst: busy workers decline offers", declines > 0, declines)
+    report.check("burst: every worker is used", used == workers, used)
+    report.check("burst: every request completes", completed == _BURST_REQUESTS, completed)
 
-    say("kill -9 in mid-stream: the stream goes on")
-    killed = await _turn_with_kill(record, cluster, api, ids)
-    whole = await api.complete(ids, STREAM_TOKENS)
-    same = killed.answer.served.token_ids == whole.served.token_ids
-    killed.exact = same
-    both = killed.answer.served.workers
-    record.check("one stream over two workers", list(both), "2 workers", len(set(both)) == 2)
-    record.check("the same tokens as undisturbed", same, True, same)
-    return record
+    narrate("[4/4] kill -9 of a worker in the middle of a stream")
+    resumed = await stream_through_kill(api, admin, report, prompt)
+    undisturbed = await api.complete(prompt, len(resumed.served.token_ids))
+    resumed.exact = resumed.served.token_ids == undisturbed.served.token_ids
+    report.check(f"{resumed.name}: matches an undisturbed stream", resumed.exact, resumed.exact)
+    return report
 
 
-async def _turn(
-    record: Record, api: ApiClient, name: str, what: str, ids: list[int], tokens: int, history: int
-) -> Turn:
-    turn = Turn(name, what, await api.complete(ids, tokens), history)
-    record.turns.append(turn)
-    return turn
-
-
-async def _turn_with_kill(record: Record, cluster: Cluster, api: ApiClient, ids: list[int]) -> Turn:
-    from cli.demo.admin_client import describe
-
-    killed: list[str] = []
-
-    async def kill_once(pieces: int) -> None:
-        if pieces < KILL_AFTER or killed:
-            return
-        for worker in cluster.workers.values():
-            if (await describe(worker.target)).assignments:
-                killed.append(worker.name)
-                worker.child.kill()
-                return
-
-    answer: Answer = await api.complete(ids, STREAM_TOKENS, kill_once)
-    turn = Turn("killed", "in mid-stream", answer, 0)
-    record.turns.append(turn)
-    return turn
-
-
-async def _declines(cluster: Cluster) -> float:
-    def read() -> float:
-        with urllib.request.urlopen(cluster.metrics_urls["router"], timeout=5) as reply:  # noqa: S310
-            return sum(float(count) for count in _DECLINES.findall(reply.read().decode()))
-
-    return await asyncio.to_thread(read)
+async def _count_declines(cluster: Cluster) -> float:
+    async with httpx.AsyncClient() as http:
+        return await read_metric(http, cluster.metrics_urls["router"], "segue_router_declines_total")

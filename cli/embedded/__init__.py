@@ -1,6 +1,6 @@
-"""Third-party servers and child processes of a cluster that runs on one machine.
+"""Run a whole Segue cluster as child processes on one machine, for `segue up`, the demo and the tests.
 
-`children` keeps a set of processes alive and leaves none behind; `etcd` and `minio` know how to start, probe and
-describe the two servers Segue stores into; `ports` finds loopback ports for them. `segue up` and the tests use the
-same code, so what a test proves about a real etcd or S3 server holds for the embedded cluster as well.
+`cluster` starts everything in dependency order, in a folder that `state` manages. `etcd`, `minio` and `services`
+describe the individual processes, and `children` supervises them. `binaries` and `models` fetch the programs and
+weights on first use. `ports`, `polling` and `logs` are small helpers.
 """

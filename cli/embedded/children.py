@@ -1,13 +1,10 @@
-"""Child processes that are kept alive, heard, and never left behind.
+"""Supervise child processes: forward their output, probe their readiness, restart them, and never orphan them.
 
-A `Supervisor` owns its children: each has one task that spawns the process, copies its output line by line to a sink,
-polls its readiness probe, and, when the process ends unasked, starts it again after a growing pause. Children stop in
-the reverse of the order they were started in: SIGTERM, a grace period, SIGKILL.
+Each child leads its own session and process group. A terminal's Ctrl-C therefore reaches only the supervisor, which
+stops the children in order, and a signal sent to a child also reaches its descendants.
 
-Nothing outlives the parent. Each child leads its own session and process group, so a terminal's Ctrl-C reaches the
-supervisor alone (which then stops children in order) and a stop reaches grandchildren too. If the parent is killed with
-SIGKILL it can stop nobody: the kernel does it, through PR_SET_PDEATHSIG, set in the child between fork and exec.
-That signal is tied to the *thread* that forked, so a supervisor must run in a thread as long-lived as its children.
+If the parent is killed with SIGKILL, Linux kills the children through PR_SET_PDEATHSIG. That signal is tied to the
+*thread* that forked, so a supervisor must run in a thread that outlives its children.
 """
 
 from __future__ import annotations
@@ -23,47 +20,62 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
+from libs.backoff import Backoff
+
 Sink = Callable[[str, str], None]
-"""Called with (child name, one output line without its newline)."""
+"""Receives a child's name and one line of its output, without the newline."""
 Probe = Callable[[], Awaitable[bool]]
-"""True once the server does real work; False or any exception means not yet."""
+"""Returns True once the child is ready. False or any exception means that it is not ready yet."""
 
 _PR_SET_PDEATHSIG = 1
-# Loaded before any fork: dlopen between fork and exec could deadlock on another thread's lock.
+# Loaded up front, because dlopen between fork and exec could deadlock on a lock held by another thread.
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None
 _TAIL_LINES = 40
-_LINE_BYTES = 16_384
+_MAX_LINE_BYTES = 16_384
+_REAP_TIMEOUT_S = 30.0
+_BACKOFF_RESET_S = 30.0
 
 
 @dataclass(frozen=True)
 class ChildSpec:
-    """What to run and how to know that it runs. Times in seconds."""
+    """How to run one child process.
+
+    Attributes:
+        name: Label in logs and error messages.
+        argv: The command.
+        env: Variables to add to the parent's environment.
+        drop_env_prefixes: Inherited variables with these prefixes are removed.
+        cwd: The working directory.
+        probe: The readiness check. Without one, the child is ready as soon as it is spawned.
+        ready_timeout_s: Time allowed to become ready.
+        probe_interval_s: Pause between probes.
+        stop_timeout_s: Time between SIGTERM and SIGKILL.
+        restart: Whether to restart the process when it exits unexpectedly.
+        restart_delay_s: Delay before the first restart. It doubles with each crash, and resets after a stable run.
+        max_restart_delay_s: Upper limit of that delay.
+    """
 
     name: str
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
-    """Added to the parent's environment."""
     drop_env_prefixes: tuple[str, ...] = ()
-    """Prefixes of inherited environment variables the child must not see."""
     cwd: Path | None = None
     probe: Probe | None = None
-    """None: ready as soon as it is spawned."""
     ready_timeout_s: float = 60.0
     probe_interval_s: float = 0.05
     stop_timeout_s: float = 10.0
-    """From SIGTERM to SIGKILL."""
     restart: bool = True
-    backoff: float = 0.5
-    """Pause before the first restart; doubles up to `backoff_limit`, starts anew after `steady_after` s alive."""
-    backoff_limit: float = 10.0
-    steady_after: float = 30.0
+    restart_delay_s: float = 0.5
+    max_restart_delay_s: float = 10.0
 
 
 class State(enum.Enum):
+    """The lifecycle of a child. Only ENDED is final."""
+
     STARTING = "starting"
     READY = "ready"
     WAITING = "waiting to restart"
@@ -71,16 +83,23 @@ class State(enum.Enum):
 
 
 class ChildFailedError(RuntimeError):
-    """A child ended, or was not ready in time; `tail` holds its last output lines."""
+    """A child exited or did not become ready in time. `tail` holds its last output lines."""
 
     def __init__(self, name: str, reason: str, tail: list[str]) -> None:
         self.name, self.reason, self.tail = name, reason, tail
-        said = "".join(f"\n  {name} | {line}" for line in tail) or " (it printed nothing)"
-        super().__init__(f"{name} {reason}; its last output:{said}")
+        output = "".join(f"\n  {name} | {line}" for line in tail) or " (it printed nothing)"
+        super().__init__(f"{name} {reason}; its last output:{output}")
 
 
 class Child:
-    """One supervised process. Created by `Supervisor.start`."""
+    """One supervised program, across all its restarts. A `Supervisor` creates it.
+
+    Attributes:
+        pid: Id of the current process, or None while there is none.
+        restarts: Number of restarts so far.
+        exit_code: Exit code of the previous process. A negative value is the signal that killed it.
+        tail: The most recent output lines.
+    """
 
     def __init__(self, spec: ChildSpec, sink: Sink) -> None:
         self.spec = spec
@@ -88,82 +107,87 @@ class Child:
         self.pid: int | None = None
         self.restarts = 0
         self.exit_code: int | None = None
-        """Of the last process that ended: negative for a signal, as subprocess has it."""
         self.tail: deque[str] = deque(maxlen=_TAIL_LINES)
         self._sink = sink
-        self._stopping = False
-        self._changed = asyncio.Condition()
-        self._wake = asyncio.Event()
+        self._state_changed = asyncio.Condition()
+        self._stop_requested = asyncio.Event()
 
-    async def wait_ready(self, within: float | None = None) -> None:
-        """Returns when READY; raises ChildFailedError if the child ended for good or `within` seconds passed."""
-        within = self.spec.ready_timeout_s if within is None else within
-        try:
-            async with asyncio.timeout(within), self._changed:
-                await self._changed.wait_for(lambda: self.state in (State.READY, State.ENDED))
-        except TimeoutError:
-            raise ChildFailedError(self.spec.name, f"was not ready within {within:g} s", list(self.tail)) from None
-        if self.state is State.ENDED:
-            raise ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
+    async def wait_started(self) -> None:
+        """Wait for the first process to become ready. Any exit is an error, since a restart would fail as well.
 
-    async def wait_crashed(self) -> None:
-        """Returns when a process of this child has ended unasked. No deadline of its own: race it against one."""
-        async with self._changed:
-            await self._changed.wait_for(lambda: self.state in (State.WAITING, State.ENDED))
+        Raises:
+            ChildFailedError: If the process exits or is not ready in time.
+        """
+        await self._wait_until(lambda: self.state is not State.STARTING, "ready", self.spec.ready_timeout_s)
+        self._require_ready()
 
-    async def wait_restarted(self, restarts: int, within: float = 30.0) -> None:
-        """Returns when the child has been restarted at least `restarts` times in all and is READY again."""
-        try:
-            async with asyncio.timeout(within), self._changed:
-                await self._changed.wait_for(lambda: self.restarts >= restarts and self.state is State.READY)
-        except TimeoutError:
-            reason = f"was not restarted {restarts} times and ready within {within:g} s"
-            raise ChildFailedError(self.spec.name, reason, list(self.tail)) from None
+    async def wait_ready(self, timeout_s: float | None = None) -> None:
+        """Wait until the child is ready, across restarts.
+
+        Raises:
+            ChildFailedError: If the child has ended for good or is not ready in time.
+        """
+        timeout_s = timeout_s or self.spec.ready_timeout_s
+        await self._wait_until(lambda: self.state in (State.READY, State.ENDED), "ready", timeout_s)
+        self._require_ready()
+
+    async def wait_restarted(self, restarts: int, timeout_s: float = 120.0) -> None:
+        """Wait until the child has restarted at least `restarts` times in total and is ready again."""
+        await self._wait_until(lambda: self.restarts >= restarts and self.state is State.READY, "restarted", timeout_s)
+
+    async def wait_crashed(self, timeout_s: float = 120.0) -> None:
+        """Wait until the current process has exited."""
+        await self._wait_until(lambda: self.state in (State.WAITING, State.ENDED), "down", timeout_s)
+
+    async def wait_ended(self, timeout_s: float) -> None:
+        """Wait until the process has exited and will not be restarted."""
+        await self._wait_until(lambda: self.state is State.ENDED, "stopped", timeout_s)
 
     def kill(self, signum: int = signal.SIGKILL) -> None:
-        """Signals the child's whole process group; the supervisor treats the exit as a crash."""
+        """Send a signal to the child's process group. A resulting exit is treated as a crash."""
         if self.pid is not None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signum)
 
     async def stop(self) -> None:
-        """SIGTERM, at most `stop_timeout_s` seconds, SIGKILL; returns when the process is reaped."""
-        self._stopping = True
-        self._wake.set()
+        """Send SIGTERM, then SIGKILL after `stop_timeout_s`, and wait for the exit."""
+        self._stop_requested.set()
         self.kill(signal.SIGTERM)
         try:
             await self.wait_ended(self.spec.stop_timeout_s)
-        except TimeoutError:
-            self._say(f"supervisor: still alive {self.spec.stop_timeout_s:g} s after SIGTERM: killing it")
-            self.kill(signal.SIGKILL)
-            await self.wait_ended(5.0)
+        except ChildFailedError:
+            self._emit(f"supervisor: still running {self.spec.stop_timeout_s:g} s after SIGTERM; killing it")
+            self.kill()
+            await self.wait_ended(_REAP_TIMEOUT_S)
 
     async def run(self) -> None:
-        """Lives as long as the child does, over all restarts. The supervisor runs it as a task."""
-        pause = self.spec.backoff
+        """Run and restart the program until it is stopped. Cancelling this kills the process."""
+        backoff = Backoff(self.spec.restart_delay_s, self.spec.max_restart_delay_s, jitter=0)
+        crashes = 0
         try:
-            while not self._stopping:
-                began = time.monotonic()
-                await self._one_process()
-                if self._stopping or not self.spec.restart:
+            while not self._stop_requested.is_set():
+                start = time.monotonic()
+                await self._run_process()
+                if self._stop_requested.is_set() or not self.spec.restart:
                     return
-                if time.monotonic() - began >= self.spec.steady_after:
-                    pause = self.spec.backoff
-                self._say(f"supervisor: {_describe_exit(self.exit_code)}; starting it again in {pause:g} s")
-                await self._set(State.WAITING)
+                if time.monotonic() - start >= _BACKOFF_RESET_S:
+                    crashes = 0
+                crashes += 1
+                delay_s = backoff.delay_s(crashes)
+                self._emit(f"supervisor: {_describe_exit(self.exit_code)}; starting it again in {delay_s:g} s")
+                await self._set_state(State.WAITING)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._wake.wait(), pause)
-                pause = min(pause * 2, self.spec.backoff_limit)
+                    await asyncio.wait_for(self._stop_requested.wait(), delay_s)
                 self.restarts += 1
         finally:
-            self.kill(signal.SIGKILL)
             self.pid = None
-            await self._set(State.ENDED)
+            await self._set_state(State.ENDED)
 
-    async def _one_process(self) -> None:
-        await self._set(State.STARTING)
-        parent = os.getpid()
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(self.spec.drop_env_prefixes or ("\0",))}
+    async def _run_process(self) -> None:
+        await self._set_state(State.STARTING)
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(self.spec.drop_env_prefixes)
+        }
         try:
             process = await asyncio.create_subprocess_exec(
                 *self.spec.argv,
@@ -173,70 +197,74 @@ class Child:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
                 start_new_session=True,
-                preexec_fn=lambda: _die_with(parent),
+                preexec_fn=partial(_die_with_parent, os.getpid()),
             )
         except OSError as error:
             self.exit_code = 127
-            self._say(f"supervisor: cannot be started: {error}")
+            self._emit(f"supervisor: cannot be started: {error}")
             return
         self.pid = process.pid
-        if self._stopping:  # stop() came while the process was being spawned
+        if self._stop_requested.is_set():  # `stop` was called before there was a process to signal.
             self.kill(signal.SIGTERM)
         assert process.stdout is not None
         async with asyncio.TaskGroup() as tasks:
-            pump = tasks.create_task(self._pump(process.stdout))
-            probe = tasks.create_task(self._become_ready())
+            forwarding = tasks.create_task(self._forward_output(process.stdout))
+            probing = tasks.create_task(self._probe_until_ready())
             try:
+                await process.wait()
+            finally:
+                # After a normal exit this kills any descendants, which could otherwise keep the pipe open.
+                self.kill()
                 self.exit_code = await process.wait()
-            except asyncio.CancelledError:
-                self.kill(signal.SIGKILL)
-                raise
-            probe.cancel()
-            # A grandchild that holds the pipe open must neither outlive its parent nor hold up the restart.
-            self.kill(signal.SIGKILL)
-            await asyncio.wait({pump}, timeout=1.0)
-            pump.cancel()
+            probing.cancel()
+            await asyncio.wait({forwarding}, timeout=1.0)
+            forwarding.cancel()
         self.pid = None
 
-    async def _become_ready(self) -> None:
+    async def _probe_until_ready(self) -> None:
         while self.spec.probe is not None:
-            try:
+            with suppress(Exception):
                 if await self.spec.probe():
                     break
-            except Exception:  # noqa: S110 - "not yet" by contract; the deadline reports
-                pass
             await asyncio.sleep(self.spec.probe_interval_s)
-        await self._set(State.READY)
+        await self._set_state(State.READY)
 
-    async def _pump(self, stream: asyncio.StreamReader) -> None:
-        rest = b""
+    async def _forward_output(self, stream: asyncio.StreamReader) -> None:
+        unfinished = b""
         while block := await stream.read(65_536):
-            *lines, rest = (rest + block).split(b"\n")
+            *lines, unfinished = (unfinished + block).split(b"\n")
             for line in lines:
-                self._say(line.decode(errors="replace").rstrip("\r"))
-            if len(rest) > _LINE_BYTES:
-                self._say(rest.decode(errors="replace"))
-                rest = b""
-        if rest:
-            self._say(rest.decode(errors="replace"))
+                self._emit(line.decode(errors="replace").rstrip("\r"))
+            if len(unfinished) > _MAX_LINE_BYTES:
+                self._emit(unfinished.decode(errors="replace"))
+                unfinished = b""
+        if unfinished:
+            self._emit(unfinished.decode(errors="replace"))
 
-    def _say(self, line: str) -> None:
+    def _emit(self, line: str) -> None:
         self.tail.append(line)
         self._sink(self.spec.name, line)
 
-    async def _set(self, state: State) -> None:
+    async def _set_state(self, state: State) -> None:
         self.state = state
-        async with self._changed:
-            self._changed.notify_all()
+        async with self._state_changed:
+            self._state_changed.notify_all()
 
-    async def wait_ended(self, within: float) -> None:
-        """Returns when the child has ended for good and is reaped; TimeoutError after `within` seconds."""
-        async with asyncio.timeout(within), self._changed:
-            await self._changed.wait_for(lambda: self.state is State.ENDED)
+    async def _wait_until(self, condition: Callable[[], bool], expected: str, timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s), self._state_changed:
+                await self._state_changed.wait_for(condition)
+        except TimeoutError:
+            reason = f"was not {expected} within {timeout_s:g} s"
+            raise ChildFailedError(self.spec.name, reason, list(self.tail)) from None
+
+    def _require_ready(self) -> None:
+        if self.state is not State.READY:
+            raise ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
 
 
 class Supervisor:
-    """Owner of a set of children. Use as an async context manager: leaving it stops them all, last started first."""
+    """Own a set of children. Leaving the async context stops them all; cancelling that step kills them at once."""
 
     def __init__(self, sink: Sink | None = None) -> None:
         self._sink: Sink = sink or (lambda _name, _line: None)
@@ -247,67 +275,58 @@ class Supervisor:
         return tuple(self._tasks)
 
     async def start(self, spec: ChildSpec) -> Child:
-        """Spawns and waits until ready. Raises ChildFailedError (and keeps nothing of it) if that fails."""
+        """Start a child and wait until it is ready.
+
+        Raises:
+            ChildFailedError: If it exits or times out. The child is then stopped and forgotten.
+        """
         child = self.spawn(spec)
         try:
-            await self.wait_started(child)
+            await child.wait_started()
         except BaseException:
             await self.stop(child)
             raise
         return child
 
     def spawn(self, spec: ChildSpec) -> Child:
-        """Starts a child without waiting; `child.wait_ready()` waits, so several can start at once."""
+        """Start a child without waiting, so that several can start in parallel."""
         child = Child(spec, self._sink)
-        self._tasks[child] = asyncio.get_running_loop().create_task(child.run(), name=f"child {spec.name}")
+        self._tasks[child] = asyncio.create_task(child.run(), name=f"child {spec.name}")
         return child
 
     async def stop(self, child: Child) -> None:
+        """Stop a child gracefully and forget it."""
         task = self._tasks.pop(child)
         try:
             await child.stop()
         finally:
             task.cancel()
-            await asyncio.wait({task}, timeout=5.0)
+            await asyncio.wait({task}, timeout=_REAP_TIMEOUT_S)
 
     async def stop_all(self) -> None:
+        """Stop the children in reverse start order, so that each can still use its dependencies while it drains."""
         for child in reversed(self.children):
             await self.stop(child)
-
-    async def wait_started(self, child: Child) -> None:
-        """As wait_ready, but an exit before the first readiness is final: a server that cannot start says why."""
-        ready = asyncio.ensure_future(child.wait_ready())
-        crash = asyncio.ensure_future(child.wait_crashed())
-        try:
-            await asyncio.wait({ready, crash}, return_when=asyncio.FIRST_COMPLETED)
-            if ready.done():
-                return await ready
-            raise ChildFailedError(child.spec.name, _describe_exit(child.exit_code), list(child.tail))
-        finally:
-            ready.cancel()
-            crash.cancel()
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         try:
             await self.stop_all()
         finally:
-            # Only reached with children left when stopping was itself interrupted.
-            for child, task in self._tasks.items():
-                child.kill(signal.SIGKILL)
-                task.cancel()
+            if self._tasks:  # The graceful stop was interrupted.
+                for task in self._tasks.values():
+                    task.cancel()
+                await asyncio.wait(self._tasks.values(), timeout=_REAP_TIMEOUT_S)
 
 
-def _die_with(parent: int) -> None:
-    """Runs in the child between fork and exec."""
+def _die_with_parent(parent_pid: int) -> None:
+    """Ask the kernel for SIGKILL when the parent dies. This runs in the child, between fork and exec."""
     if _LIBC is None:
         return
     _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # the parent died between fork and prctl: no signal will ever come
+    if os.getppid() != parent_pid:  # The parent died before prctl, so no signal will come.
         os._exit(1)
 
 

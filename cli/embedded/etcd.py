@@ -1,8 +1,7 @@
-"""A single-member etcd on loopback.
+"""Run a single-member etcd on loopback, for the local cluster and the tests.
 
-The first `etcd` ≥ 3.4 on PATH is taken, else conda-forge's is installed into the user's cache. etcd
-3.5.0-3.5.5 and early 3.4 can lose committed data when killed under load (etcd issue 13766): `safe_to_kill` tells crash
-tests whether this binary may be killed with SIGKILL. The data folder survives restarts, on other ports too.
+The first etcd 3.4 or newer on PATH is used; otherwise one is installed into the user's cache. The data folder can be
+reused by a later run, even on different ports.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ from cli.embedded.binaries import BinaryNotFoundError, Program, find
 from cli.embedded.children import ChildSpec
 from cli.embedded.ports import free_ports
 
-_OLDEST = (3, 4, 0)
+_MIN_VERSION = (3, 4, 0)
 _PROBE_TIMEOUT_S = 1.0
 
 
-def parse_version(printed: str) -> tuple[int, int, int]:
-    """(3, 4, 23) of `etcd --version`'s output. Raises ValueError where there is no version in it."""
-    match = re.search(r"etcd Version:\s*(\d+)\.(\d+)\.(\d+)", printed)
+def parse_version(output: str) -> tuple[int, int, int]:
+    """Extract the version, such as (3, 4, 23), from the output of `etcd --version`, or raise ValueError."""
+    match = re.search(r"etcd Version:\s*(\d+)\.(\d+)\.(\d+)", output)
     if match is None:
-        raise ValueError(f"not the output of `etcd --version`: {printed[:200]!r}")
+        raise ValueError(f"not the output of `etcd --version`: {output[:200]!r}")
     return int(match[1]), int(match[2]), int(match[3])
 
 
 def survives_sigkill(version: tuple[int, int, int]) -> bool:
-    """Whether this release keeps committed data over SIGKILL: ≥ 3.4.22 within 3.4, ≥ 3.5.6 from 3.5 on."""
+    """Return whether a release keeps committed data when it is killed under load (see etcd issue 13766)."""
     if version[:2] == (3, 4):
         return version >= (3, 4, 22)
     return version >= (3, 5, 6)
@@ -41,6 +40,8 @@ def survives_sigkill(version: tuple[int, int, int]) -> bool:
 
 @dataclass(frozen=True)
 class EtcdBinary:
+    """An etcd executable. Crash tests check `safe_to_kill` before they send it SIGKILL."""
+
     path: Path
     version: tuple[int, int, int]
 
@@ -52,11 +53,11 @@ class EtcdBinary:
 def _supported_version(path: Path) -> tuple[int, int, int] | None:
     """Return the program's version, or None if it does not run or is too old."""
     try:
-        done = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=20, check=True)
-        version = parse_version(done.stdout)
+        result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=20, check=True)
+        version = parse_version(result.stdout)
     except (OSError, ValueError, subprocess.SubprocessError):
         return None
-    return version if version >= _OLDEST else None
+    return version if version >= _MIN_VERSION else None
 
 
 ETCD = Program("etcd", "etcd>=3.4", usable=lambda path: _supported_version(path) is not None)
@@ -64,7 +65,7 @@ ETCD = Program("etcd", "etcd>=3.4", usable=lambda path: _supported_version(path)
 
 @lru_cache(maxsize=1)
 def find_etcd() -> EtcdBinary:
-    """The etcd to run. Raises BinaryNotFoundError."""
+    """Find or install a supported etcd, or raise BinaryNotFoundError."""
     path = find(ETCD)
     version = _supported_version(path)
     if version is None:
@@ -74,7 +75,7 @@ def find_etcd() -> EtcdBinary:
 
 @dataclass(frozen=True)
 class EtcdServer:
-    """Where one etcd listens and what it runs. `spec()` goes to a `children.Supervisor`."""
+    """The configuration of one etcd server. Pass `spec()` to a `Supervisor` to run it."""
 
     binary: EtcdBinary
     data_dir: Path
@@ -83,14 +84,14 @@ class EtcdServer:
 
     @classmethod
     def in_dir(cls, data_dir: Path) -> EtcdServer:
-        """On fresh ports, with its data under `data_dir` (created with mode 0700, as etcd wants it)."""
+        """Configure a server on free ports. `data_dir` is created with mode 0700, as etcd requires."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         client_port, peer_port = free_ports(2)
         return cls(find_etcd(), data_dir, client_port, peer_port)
 
     @property
     def endpoint(self) -> str:
-        """host:port of the client API, gRPC and its JSON gateway on one port."""
+        """HOST:PORT of the client API, which serves both gRPC and the JSON gateway."""
         return f"127.0.0.1:{self.client_port}"
 
     @property
@@ -102,7 +103,7 @@ class EtcdServer:
         return self.binary.safe_to_kill
 
     async def ready(self) -> bool:
-        """Maintenance/Status over the JSON gateway: it answers only once the member serves, and names its leader."""
+        """Return whether the server has elected itself leader and can accept writes."""
         return await asyncio.to_thread(self._status_has_leader)
 
     def _status_has_leader(self) -> bool:
@@ -128,13 +129,12 @@ class EtcdServer:
                 "--initial-cluster-state=new",
                 "--logger=zap",
                 "--log-level=warn",
-                # Revisions older than an hour go, or the embedded store would grow without end.
+                # Without compaction, old revisions would accumulate without limit.
                 "--auto-compaction-mode=periodic",
                 "--auto-compaction-retention=1h",
             ),
-            # An operator's ETCD_* variables describe another etcd and would override nothing but confuse this one.
+            # The user's own ETCD_* variables configure a different server.
             drop_env_prefixes=("ETCD_",),
             probe=self.ready,
-            ready_timeout_s=30.0,
             restart=restart,
         )

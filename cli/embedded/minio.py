@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from cli.embedded.binaries import Program, find
 from cli.embedded.children import ChildSpec
 from cli.embedded.ports import free_ports
+from cli.embedded.state import write_private_file
 
 MINIO = Program("minio", "minio-server")
 _PROBE_TIMEOUT_S = 2.0
@@ -25,7 +25,7 @@ class Credentials:
 
 @dataclass(frozen=True)
 class MinioServer:
-    """Where one S3 server listens and who may use it. `spec()` goes to a `children.Supervisor`."""
+    """The configuration of one MinIO server. Pass `spec()` to a `Supervisor` to run it."""
 
     binary: Path
     data_dir: Path
@@ -35,13 +35,15 @@ class MinioServer:
 
     @classmethod
     def in_dir(cls, data_dir: Path, *, bucket: str = "segue") -> MinioServer:
-        """On fresh ports, its data and its credentials (generated once, mode 0600) under `data_dir`."""
+        """Configure a server on a free port. Credentials are generated on first use and kept in `data_dir`."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return cls(find(MINIO), data_dir, bucket, _credentials(data_dir / "credentials.json"), free_ports(1)[0])
+        return cls(
+            find(MINIO), data_dir, bucket, _load_or_create_credentials(data_dir / "credentials.json"), free_ports(1)[0]
+        )
 
     @property
     def endpoint(self) -> str:
-        """host:port, plain HTTP."""
+        """HOST:PORT of the S3 API, which uses plain HTTP."""
         return f"127.0.0.1:{self.s3_port}"
 
     @property
@@ -55,6 +57,16 @@ class MinioServer:
     @property
     def secret_key(self) -> str:
         return self.credentials.secret_key
+
+    @property
+    def service_settings(self) -> dict[str, str]:
+        """The settings with which a catalog or a worker reaches the bucket."""
+        return {
+            "s3_endpoint": self.url,
+            "s3_bucket": self.bucket,
+            "s3_access_key": self.access_key,
+            "s3_secret_key": self.secret_key,
+        }
 
     async def ready(self) -> bool:
         """Create the bucket if it is missing. This succeeds only once the server accepts signed requests."""
@@ -100,18 +112,16 @@ class MinioServer:
             drop_env_prefixes=("MINIO_",),
             probe=self.ready,
             probe_interval_s=0.2,
-            ready_timeout_s=60.0,
             restart=restart,
         )
 
 
-def _credentials(path: Path) -> Credentials:
+def _load_or_create_credentials(path: Path) -> Credentials:
     try:
         stored = json.loads(path.read_text())
         return Credentials(str(stored["access_key"]), str(stored["secret_key"]))
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        made = Credentials(f"segue-{secrets.token_hex(6)}", secrets.token_urlsafe(32))
+        credentials = Credentials(f"segue-{secrets.token_hex(6)}", secrets.token_urlsafe(32))
     path.unlink(missing_ok=True)
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        json.dump({"access_key": made.access_key, "secret_key": made.secret_key}, file)
-    return made
+    write_private_file(path, json.dumps(asdict(credentials)))
+    return credentials

@@ -1,4 +1,4 @@
-"""Models for the embedded cluster: made ready once, in a child process, with progress."""
+"""Download or convert the local cluster's models once, before its workers start."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 """A smaller model of the same family, for the demo and for tests that need real weights."""
 
 Progress = Callable[[str, float], None]
-"""Called with what is being done and the fraction that is done."""
+"""Receives a description of the current step and the completed fraction, from 0 to 1."""
 
 # A conversion takes a minute or two on two cores; a hub download may take far longer.
-_PREPARE_WITHIN_S = 3_600.0
+_PREPARE_TIMEOUT_S = 3_600.0
 
 
 class ModelUnavailableError(RuntimeError):
-    """A model cannot be had; the text carries the value and the remedy."""
+    """A model cannot be downloaded, converted or served. The message includes the remedy."""
 
 
 def default_cache() -> Path:
-    """Where converted models are kept: `$XDG_CACHE_HOME/segue/models`, shared by every state directory."""
+    """Return the folder of converted models, `$XDG_CACHE_HOME/segue/models`, which all local clusters share."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "segue" / "models"
 
 
 def served_name(model: str) -> str:
-    """What clients call a model: a built-in name or hub id as it is, a path by its last part without `.gguf`."""
+    """Return a model's name in the API: a hub id or built-in name unchanged, or a path's name without `.gguf`."""
     if "/" in model or model.endswith(".gguf"):
         path = Path(model).expanduser()
         if path.exists() or model.startswith((".", "~", "/")):
@@ -41,7 +41,14 @@ def served_name(model: str) -> str:
 
 
 async def prepare(model: str, cache: Path, progress: Progress) -> Path:
-    """The folder to load `model` from. Raises ModelUnavailableError."""
+    """Return a Hugging Face model folder for `model`, downloading or converting it if necessary.
+
+    The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
+    out of this process.
+
+    Raises:
+        ModelUnavailableError: If the child process fails or times out.
+    """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-m", "services.worker.engines.native.model.prepare", "--model", model, "--cache-dir", str(cache)),
@@ -52,18 +59,18 @@ async def prepare(model: str, cache: Path, progress: Progress) -> Path:
     assert process.stdout is not None and process.stderr is not None
     folder, error = None, ""
     try:
-        async with asyncio.timeout(_PREPARE_WITHIN_S):
-            noise = asyncio.ensure_future(process.stderr.read())
+        async with asyncio.timeout(_PREPARE_TIMEOUT_S):
+            stderr = asyncio.ensure_future(process.stderr.read())
             async for line in process.stdout:
-                said = json.loads(line)
-                if "doing" in said:
-                    progress(str(said["doing"]), float(said["fraction"]))
-                folder, error = said.get("folder", folder), said.get("error", error)
+                event = json.loads(line)
+                if "doing" in event:
+                    progress(str(event["doing"]), float(event["fraction"]))
+                folder, error = event.get("folder", folder), event.get("error", error)
             await process.wait()
-            error = error or (await noise).decode(errors="replace").strip().rpartition("\n")[2]
+            error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
     except TimeoutError:
         error = (
-            f"model {model!r} was not ready after {_PREPARE_WITHIN_S:.0f} s. "
+            f"model {model!r} was not ready after {_PREPARE_TIMEOUT_S:.0f} s. "
             "Download it with `hf download`, or pass a local model folder"
         )
     finally:
@@ -71,5 +78,5 @@ async def prepare(model: str, cache: Path, progress: Progress) -> Path:
             process.kill()
             await process.wait()
     if folder is None:
-        raise ModelUnavailableError(error or f"model {model!r}: preparing it ended with {process.returncode}")
+        raise ModelUnavailableError(error or f"preparing model {model!r} failed with exit code {process.returncode}")
     return Path(folder)

@@ -1,4 +1,4 @@
-"""What a program prints in processes of its own whose dictionaries and sets are seeded otherwise."""
+"""Run code under several values of PYTHONHASHSEED, to detect results that depend on the order of a set."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from tests.support.paths import REPO_ROOT
 
 
-def outputs_with_hash_seeds(code: str, hash_seeds: Sequence[str], within_s: float = 100.0) -> set[str]:
-    """The different outputs of `python -c CODE`, stripped. Raises AssertionError with what it said where it fails."""
-    said = set()
+def outputs_with_hash_seeds(code: str, hash_seeds: Sequence[str], timeout_s: float = 100.0) -> set[str]:
+    """Return the distinct outputs of `python -c CODE`. Deterministic code yields exactly one."""
+    outputs = set()
     for hash_seed in hash_seeds:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(REPO_ROOT)}
+        env = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(REPO_ROOT)}
         argv = [sys.executable, "-c", code]
-        done = subprocess.run(argv, cwd=REPO_ROOT, env=environment, capture_output=True, text=True, timeout=within_s)
-        assert done.returncode == 0, done.stderr
-        said.add(done.stdout.strip())
-    return said
+        result = subprocess.run(argv, cwd=REPO_ROOT, env=env, capture_output=True, text=True, timeout=timeout_s)
+        assert result.returncode == 0, result.stderr
+        outputs.add(result.stdout.strip())
+    return outputs

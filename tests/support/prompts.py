@@ -1,4 +1,4 @@
-"""Prompts from prose, by seed: sentences of one text in ever other orders, from ever other places, of any length."""
+"""Generate natural-language prompts of exact token lengths by shuffling the sentences of the demo's story."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ _SENTENCE = re.compile(r"(?<=[.!?])\s+")
 
 
 class PromptGenerator:
-    """A seeded source of prompts, as token ids of one model."""
+    """A seeded source of prompts, tokenized for the model in `folder`."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self._tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
         text = files("cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
         self._sentences = [sentence for sentence in _SENTENCE.split(text) if len(sentence) > 20]
-        self._draw = random.Random(seed)
+        self._rng = random.Random(seed)
 
     def prompt(self, length: int) -> list[int]:
-        """Exactly `length` ids, the beginning of a text that no other prompt of this source begins with."""
+        """Return `length` token ids that are unlikely to share a full page with any other prompt."""
         ids = self.ids(self._passage(length), special=True)
         while len(ids) < length:
             ids += self.continuation(length - len(ids))
         return ids[:length]
 
     def continuation(self, length: int) -> list[int]:
-        """Exactly `length` ids that may follow anything."""
+        """Return `length` token ids, without special tokens, to append to a prompt."""
         ids: list[int] = []
         while len(ids) < length:
             ids += self.ids(" " + self._passage(length), special=False)
         return ids[:length]
 
     def ids(self, text: str, *, special: bool) -> list[int]:
-        """Of a text; `special`: with what the model wants at a beginning."""
-        found: list[int] = self._tokenizer.encode(text, add_special_tokens=special).ids
-        return found
+        """Tokenize text. `special` adds the model's beginning-of-sequence token."""
+        token_ids: list[int] = self._tokenizer.encode(text, add_special_tokens=special).ids
+        return token_ids
 
     def text(self, ids: list[int]) -> str:
         return str(self._tokenizer.decode(ids))
 
     def _passage(self, length: int) -> str:
-        """A run of the text's own order where that is long, then sentences at random."""
-        first = self._draw.randrange(len(self._sentences))
-        run = self._sentences[first : first + self._draw.randint(1, 8)]
-        rest = self._draw.sample(self._sentences, min(len(self._sentences), max(1, length // 12)))
-        # The first words differ too: without them many prompts would share a whole first chunk.
-        opening = f"{self._draw.randrange(1, 400)} days later. "
-        return opening + " ".join([*run, *rest])
+        """Return a few consecutive sentences, followed by random ones, of roughly `length` tokens or more."""
+        first = self._rng.randrange(len(self._sentences))
+        consecutive = self._sentences[first : first + self._rng.randint(1, 8)]
+        shuffled = self._rng.sample(self._sentences, min(len(self._sentences), max(1, length // 12)))
+        # Without a random opening, many prompts would share their first chunk.
+        opening = f"{self._rng.randrange(1, 400)} days later. "
+        return opening + " ".join([*consecutive, *shuffled])

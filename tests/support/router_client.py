@@ -1,4 +1,4 @@
-"""Requests by `Router/Generate`: any tenant, token ids in and out, the time to the first one."""
+"""Call `Router.Generate` directly, which lets a test act as any tenant without configuring API keys."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from libs.continuation.tenancy import salt
 from libs.contracts.segue.v1 import common_pb2, router_pb2, router_pb2_grpc
 
-_CALL_S = 120.0
+_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True)
 class Tenant:
-    """Somebody the ingress would have known by a key. `secret`: the cluster's, hex."""
+    """A tenant's name, and the cluster's tenant secret in hex."""
 
     name: str
     secret: str
@@ -27,7 +27,7 @@ class Tenant:
 
 @dataclass(frozen=True)
 class Answer:
-    """A completed request. `ttft_ms`: from the call to the first delivery; `fingerprint`: of who generated."""
+    """A completed request. `fingerprint` identifies the model that generated it."""
 
     fingerprint: str
     tokens: list[int]
@@ -37,35 +37,41 @@ class Answer:
 
 
 class NotCompletedError(RuntimeError):
-    """The terminal delivery was another one than completion."""
+    """A request failed or was cancelled."""
 
 
 def generate_request(
     model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1, deadline_ms: int = 0
 ) -> router_pb2.GenerateRequest:
-    """One greedy request with an id of its own. deadline_ms 0 = the router's default."""
+    """Build a greedy request for `new` tokens with a random id. A deadline of 0 selects the router's default."""
     request = common_pb2.GenerationRequest(
-        request_id=secrets.token_hex(8), tenant=tenant.name, tenant_salt=tenant.salt, model=model, tokens=tokens,
-        output_start=len(tokens), max_new_tokens=new, deadline_ms=deadline_ms,
-    )  # fmt: skip
+        request_id=secrets.token_hex(8),
+        tenant=tenant.name,
+        tenant_salt=tenant.salt,
+        model=model,
+        tokens=tokens,
+        output_start=len(tokens),
+        max_new_tokens=new,
+        deadline_ms=deadline_ms,
+    )
     return router_pb2.GenerateRequest(request=request)
 
 
 async def generate(
     router: router_pb2_grpc.RouterStub, model: str, tenant: Tenant, tokens: Sequence[int], new: int = 1
 ) -> Answer:
-    """One request, greedy. Raises NotCompletedError, grpc.aio.AioRpcError."""
-    asked = generate_request(model, tenant, tokens, new)
-    began = time.perf_counter()
-    ttft, found, fingerprint = 0.0, list[int](), ""
-    async for delivery in router.Generate(asked, timeout=_CALL_S):
+    """Generate `new` tokens greedily. Raises NotCompletedError or grpc.aio.AioRpcError on failure."""
+    call = generate_request(model, tenant, tokens, new)
+    start = time.perf_counter()
+    ttft_ms, output, fingerprint = 0.0, list[int](), ""
+    async for delivery in router.Generate(call, timeout=_TIMEOUT_S):
         match delivery.WhichOneof("event"):
             case "tokens":
-                ttft = ttft or (time.perf_counter() - began) * 1e3
-                found += delivery.tokens.tokens
+                ttft_ms = ttft_ms or (time.perf_counter() - start) * 1e3
+                output += delivery.tokens.tokens
                 fingerprint = delivery.tokens.fingerprint
             case "completed":
-                return Answer(fingerprint, found, delivery.completed.usage, delivery.completed.served, ttft)
+                return Answer(fingerprint, output, delivery.completed.usage, delivery.completed.served, ttft_ms)
             case other:
-                raise NotCompletedError(f"{asked.request.request_id}: {other}: {delivery}")
-    raise NotCompletedError(f"{asked.request.request_id}: the stream ended without a terminal delivery")
+                raise NotCompletedError(f"{call.request.request_id}: {other}: {delivery}")
+    raise NotCompletedError(f"{call.request.request_id}: the stream ended without a terminal delivery")

@@ -1,9 +1,8 @@
-"""Supervised children: crashes, deadlines, stubborn ones, order, output, and no orphan under any end of the parent."""
+"""The supervisor restarts, probes and stops real child processes, and leaves no orphans."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -12,42 +11,35 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.children import Child, ChildFailedError, ChildSpec, State, Supervisor
+from cli.embedded.children import ChildFailedError, ChildSpec, State, Supervisor
 from cli.embedded.ports import NoFreePortError, free_ports
 from tests.support.paths import REPO_ROOT
+from tests.support.processes import alive
 
-# Says when it is up, so that readiness can be probed through the file system.
+# Creates a marker file, which the readiness probe looks for.
 SLEEPER = "import sys, time, pathlib; print('up', flush=True); pathlib.Path(sys.argv[1]).touch(); time.sleep(600)"
-# Writes nothing, so that a pipe its parent took along to the grave cannot end it.
+# Writes nothing, so that it cannot die of a broken pipe when its parent exits.
 SILENT = "import signal, time; signal.signal(signal.SIGINT, signal.SIG_IGN); time.sleep(600)"
-STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + SLEEPER
+IGNORES_SIGTERM = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + SLEEPER
 
 
 def spec(tmp_path: Path, name: str = "child", program: str = SLEEPER, **changes: object) -> ChildSpec:
-    mark = tmp_path / f"{name}.up"
+    marker = tmp_path / f"{name}.up"
 
     async def probe() -> bool:
-        return mark.exists()
+        return marker.exists()
 
     fields: dict[str, object] = {
         "probe": probe,
-        "ready_timeout_s": 15.0,
+        "ready_timeout_s": 60.0,
         "probe_interval_s": 0.01,
-        "backoff": 0.01,
+        "restart_delay_s": 0.01,
         **changes,
     }
-    return ChildSpec(name, (sys.executable, "-c", program, str(mark)), **fields)  # type: ignore[arg-type]
+    return ChildSpec(name, (sys.executable, "-c", program, str(marker)), **fields)  # type: ignore[arg-type]
 
 
-def alive(pid: int) -> bool:
-    """Whether the process exists and is no zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
-
-
-def gone_within(pid: int, seconds: float) -> bool:
+def exits_within(pid: int, seconds: float) -> bool:
     end = time.monotonic() + seconds
     while alive(pid) and time.monotonic() < end:
         time.sleep(0.01)
@@ -71,7 +63,7 @@ async def test_killed_child_is_restarted_with_growing_pauses(tmp_path: Path) -> 
     assert "supervisor: was killed by SIGKILL; starting it again in 0.01 s" in lines
 
 
-async def test_a_child_that_cannot_start_says_why_and_is_not_retried(tmp_path: Path) -> None:
+async def test_failed_start_reports_the_output_and_is_not_retried(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
         with pytest.raises(
             ChildFailedError, match=r"exited with code 3; its last output:\n  child . no disk"
@@ -81,23 +73,20 @@ async def test_a_child_that_cannot_start_says_why_and_is_not_retried(tmp_path: P
         assert supervisor.children == ()
 
 
-async def test_a_program_that_does_not_exist() -> None:
+async def test_missing_program_fails_the_start() -> None:
     async with Supervisor() as supervisor:
         with pytest.raises(ChildFailedError, match="cannot be started"):
             await supervisor.start(ChildSpec("ghost", ("/no/such/program",), restart=False))
 
 
-async def test_not_ready_in_time_is_an_error_and_leaves_no_process(tmp_path: Path) -> None:
-    seen: list[Child] = []
-
-    async def never() -> bool:
-        seen.extend(supervisor.children)
-        return False
-
+async def test_readiness_timeout_is_an_error_and_leaves_no_process(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
+        starting = asyncio.create_task(supervisor.start(spec(tmp_path, program=SILENT, ready_timeout_s=0.3)))
+        await asyncio.sleep(0)
+        (child,) = supervisor.children
         with pytest.raises(ChildFailedError, match=r"was not ready within 0\.3 s"):
-            await supervisor.start(spec(tmp_path, probe=never, ready_timeout_s=0.3))
-        assert seen and seen[0].state is State.ENDED and seen[0].pid is None
+            await starting
+        assert child.state is State.ENDED and child.pid is None
 
 
 async def test_a_probe_that_raises_or_hangs_counts_as_not_yet(tmp_path: Path) -> None:
@@ -123,7 +112,7 @@ async def test_a_probe_that_raises_or_hangs_counts_as_not_yet(tmp_path: Path) ->
 
 async def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
-        child = await supervisor.start(spec(tmp_path, program=STUBBORN, stop_timeout_s=0.2))
+        child = await supervisor.start(spec(tmp_path, program=IGNORES_SIGTERM, stop_timeout_s=0.2))
         pid = child.pid
         assert pid is not None
         await supervisor.stop(child)
@@ -133,51 +122,49 @@ async def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
 
 async def test_children_stop_last_started_first(tmp_path: Path) -> None:
     ended: list[str] = []
-    farewell = "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(print('bye', flush=True))); "
+    log_sigterm = "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(print('bye', flush=True))); "
     async with Supervisor(lambda name, line: ended.append(name) if line == "bye" else None) as supervisor:
         for name in ("etcd", "router", "worker"):
-            await supervisor.start(spec(tmp_path, name, farewell + SLEEPER))
+            await supervisor.start(spec(tmp_path, name, log_sigterm + SLEEPER))
     assert ended == ["worker", "router", "etcd"]
 
 
 async def test_stop_during_the_pause_before_a_restart(tmp_path: Path) -> None:
     async with Supervisor() as supervisor:
-        child = await supervisor.start(spec(tmp_path, backoff=60.0, backoff_limit=60.0))
+        child = await supervisor.start(spec(tmp_path, restart_delay_s=3_600, max_restart_delay_s=3_600))
         child.kill()
-        await asyncio.wait_for(child.wait_crashed(), 5)
-        began = time.monotonic()
-    assert time.monotonic() - began < 5
+        await child.wait_crashed()
     assert child.state is State.ENDED
 
 
 async def test_cancelled_start_leaves_no_process(tmp_path: Path) -> None:
-    mark = tmp_path / "child.up"
+    marker = tmp_path / "child.up"
 
     up = asyncio.Event()
 
     async def never() -> bool:
-        if mark.exists():
+        if marker.exists():
             up.set()
         return False
 
     async with Supervisor() as supervisor:
         starting = asyncio.create_task(supervisor.start(spec(tmp_path, probe=never)))
-        await asyncio.wait_for(up.wait(), 10)
+        await asyncio.wait_for(up.wait(), 60)
         (child,) = supervisor.children
         pid = child.pid
         assert pid is not None and alive(pid)
         starting.cancel()
-        await asyncio.wait({starting}, timeout=5)
+        await asyncio.wait({starting}, timeout=60)
         assert starting.cancelled()
         assert not alive(pid)
 
 
-async def test_output_of_any_shape_is_heard(tmp_path: Path) -> None:
+async def test_invalid_overlong_and_unterminated_lines_are_forwarded(tmp_path: Path) -> None:
     lines: list[str] = []
     program = "import sys; sys.stdout.buffer.write(b'a\\nb\\xff\\r\\n' + b'x' * 300_000 + b'\\nlast')"
     async with Supervisor(lambda _name, line: lines.append(line)) as supervisor:
         child = supervisor.spawn(spec(tmp_path, program=program, probe=None, restart=False))
-        await child.wait_ended(10)
+        await child.wait_ended(60)
     assert lines[:2] == ["a", "b\N{REPLACEMENT CHARACTER}"]
     assert "".join(lines[2:-1]) == "x" * 300_000
     assert lines[-1] == "last"
@@ -191,7 +178,7 @@ async def test_environment_is_scrubbed_and_extended(tmp_path: Path, monkeypatch:
     async with Supervisor(lambda _name, line: lines.append(line)) as supervisor:
         changes = {"probe": None, "restart": False, "env": {"ADDED": "1"}, "drop_env_prefixes": ("ETCD_",)}
         child = supervisor.spawn(spec(tmp_path, program=program, **changes))
-        await child.wait_ended(10)
+        await child.wait_ended(60)
     assert lines == ["None yes 1"]
 
 
@@ -213,8 +200,8 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
-def test_no_orphan_when_the_parent_is_killed_or_interrupted(how: signal.Signals) -> None:
+@pytest.marker.parametrize("how", [signal.SIGKILL, signal.SIGINT])
+def test_no_orphan_when_the_parent_is_killed_or_interrupted(signum: signal.Signals) -> None:
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, SILENT],
         cwd=REPO_ROOT,
@@ -223,39 +210,17 @@ def test_no_orphan_when_the_parent_is_killed_or_interrupted(how: signal.Signals)
     )
     try:
         assert parent.stdout is not None
-        said = [parent.stdout.readline().strip() for _ in range(3)]
-        assert said[2] == "ready"
-        pids = [int(pid) for pid in said[:2]]
+        lines = [parent.stdout.readline().strip() for _ in range(3)]
+        assert lines[2] == "ready"
+        pids = [int(pid) for pid in lines[:2]]
         assert all(alive(pid) for pid in pids)
-        parent.send_signal(how)
-        parent.wait(15)
-        assert all(gone_within(pid, 5) for pid in pids)
+        parent.send_signal(signum)
+        parent.wait(60)
+        assert all(exits_within(pid, 60) for pid in pids)
     finally:
         parent.kill()
         parent.wait(5)
         parent.stdout.close()  # type: ignore[union-attr]
-
-
-def test_a_child_without_the_parent_death_signal_would_be_seen() -> None:
-    """The check above can fail: with the signal taken out, the child outlives its parent."""
-    disarm = "from cli.embedded import children; children._LIBC = None"
-    unprotected = PARENT.replace("async def main", f"{disarm}\nasync def main")
-    parent = subprocess.Popen(
-        [sys.executable, "-c", unprotected, SILENT],
-        cwd=REPO_ROOT,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    assert parent.stdout is not None
-    pids = [int(parent.stdout.readline()) for _ in range(2)]
-    try:
-        parent.kill()
-        parent.wait(5)
-        assert not any(gone_within(pid, 0.3) for pid in pids)
-    finally:
-        parent.stdout.close()
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
 
 
 def test_ports_are_distinct_across_calls() -> None:

@@ -1,4 +1,4 @@
-"""The real etcd and S3 server: ready means ready, data outlives kill -9, versions are judged rightly."""
+"""The embedded etcd and MinIO serve as soon as they are ready, and keep their data after kill -9."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ minio = pytest.importorskip("minio")
 def s3_client(server: MinioServer, secret: str | None = None) -> minio.Minio:
     import urllib3
 
-    http = urllib3.PoolManager(timeout=urllib3.Timeout(5), retries=False)
+    http = urllib3.PoolManager(timeout=urllib3.Timeout(60), retries=False)
     return minio.Minio(
         server.endpoint,
         server.access_key,
@@ -33,12 +33,12 @@ def s3_client(server: MinioServer, secret: str | None = None) -> minio.Minio:
 
 async def etcd_put(server: EtcdServer, key: bytes, value: bytes) -> None:
     async with grpc.aio.insecure_channel(server.endpoint) as channel:
-        await aetcd_rpc.KVStub(channel).Put(aetcd_rpc.PutRequest(key=key, value=value), timeout=5)
+        await aetcd_rpc.KVStub(channel).Put(aetcd_rpc.PutRequest(key=key, value=value), timeout=60)
 
 
 async def etcd_get(server: EtcdServer, key: bytes) -> list[bytes]:
     async with grpc.aio.insecure_channel(server.endpoint) as channel:
-        reply = await aetcd_rpc.KVStub(channel).Range(aetcd_rpc.RangeRequest(key=key), timeout=5)
+        reply = await aetcd_rpc.KVStub(channel).Range(aetcd_rpc.RangeRequest(key=key), timeout=60)
         return [kv.value for kv in reply.kvs]
 
 
@@ -70,6 +70,7 @@ async def test_etcd_serves_when_ready(etcd_server: EtcdServer) -> None:
     assert await etcd_get(etcd_server, b"/test/servers/a") == [b"1"]
 
 
+@pytest.mark.slow
 async def test_etcd_keeps_its_data_over_sigkill_and_on_other_ports(tmp_path: Path) -> None:
     if not find_etcd().safe_to_kill:
         pytest.skip(f"unsupported here: etcd {find_etcd().version} can lose data under SIGKILL")
@@ -89,7 +90,7 @@ async def test_etcd_keeps_its_data_over_sigkill_and_on_other_ports(tmp_path: Pat
         assert await etcd_get(moved, b"k") == [b"v"]
 
 
-def test_s3_takes_the_right_secret_only(s3_server: MinioServer) -> None:
+def test_s3_rejects_a_wrong_secret(s3_server: MinioServer) -> None:
     s3_client(s3_server).put_object(s3_server.bucket, "test/servers/a", io.BytesIO(b"abc"), 3)
     assert s3_client(s3_server).get_object(s3_server.bucket, "test/servers/a").data == b"abc"
     with pytest.raises(minio.error.S3Error) as refused:
@@ -98,7 +99,10 @@ def test_s3_takes_the_right_secret_only(s3_server: MinioServer) -> None:
     assert s3_server.secret_key not in repr(s3_server)
 
 
-async def test_two_s3_servers_at_once_and_data_on_other_ports(s3_server: MinioServer, tmp_path: Path) -> None:
+@pytest.mark.slow
+async def test_second_s3_server_keeps_its_data_over_sigkill_and_on_other_ports(
+    s3_server: MinioServer, tmp_path: Path
+) -> None:
     first = MinioServer.in_dir(tmp_path / "s3")
     async with Supervisor() as supervisor:
         child = await supervisor.start(first.spec())

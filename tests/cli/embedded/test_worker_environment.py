@@ -16,7 +16,7 @@ from cli.embedded.cluster import Cluster, ClusterSpec
 def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     supervisor = Mock()
     cluster = Cluster(ClusterSpec(state, workers=workers), supervisor, lambda *_: None)
-    cluster.s3_server = Mock(url="", bucket="", access_key="", secret_key="")
+    cluster.s3_server = Mock(service_settings={})
     cluster.model_folders = {f"model-{number}": state for number in range(models)}
     cluster._spawn_worker("worker-0", "model-0")
     return supervisor.spawn.call_args.args[0]
@@ -27,6 +27,12 @@ def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share:
     env = worker_spec(tmp_path, models, workers).env
     assert env["SEGUE_WORKER_DEVICE"] == "auto"
     assert float(env["SEGUE_WORKER_GPU_MEMORY_UTILIZATION"]) == share
+
+
+def test_workers_split_only_the_cores_in_the_affinity_mask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(6)))
+    assert worker_spec(tmp_path, workers=2).env["SEGUE_WORKER_THREADS"] == "3"
 
 
 @pytest.mark.parametrize("name", ["HF_HOME", "SSL_CERT_FILE", "SEGUE_WORKER_GPU_MEMORY_UTILIZATION"])

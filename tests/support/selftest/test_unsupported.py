@@ -1,4 +1,4 @@
-"""The summary line of what this machine cannot do."""
+"""The test summary lists the tests that this machine cannot run."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def test_unsupported_tests_are_counted_by_reason(tmp_path: Path) -> None:
         "def test_c(): pytest.skip('another reason')\n"
         "def test_d(): pass\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "tests.conftest", "-p", "no:cacheprovider", str(tmp_path)],
         cwd=REPO_ROOT,
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "unsupported here: no mounts (2)" in done.stdout
-    assert "another reason" not in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "unsupported here: no mounts (2)" in result.stdout
+    assert "another reason" not in result.stdout

@@ -10,3 +10,8 @@ def test_resumed_answer_shows_each_attempt() -> None:
     assert status_line(served) == (
         "[a · tier none · 0 cached, 85 computed · TTFT 500 ms → b · tier object · 64 cached, 29 computed]"
     )
+
+
+def test_engine_memory_is_shown_as_device() -> None:
+    served = {"worker": "a", "tier": "gpu", "cached_tokens": 16, "computed_tokens": 1, "ttft_ms": 5.0}
+    assert "tier device" in status_line(served)

@@ -1,0 +1,79 @@
+"""Manage the folder in which a local cluster keeps its data between runs.
+
+The folder contains:
+
+    etcd/, s3/       the data of the two stores
+    workers/<id>/    each worker's SSD tier
+    logs/            one log file per process, written by `segue up`
+    tenant.secret    the secret from which tenant salts, and therefore all chunk hashes, are derived
+    lock             locked while a cluster uses the folder
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+_KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
+
+
+class StateFolderError(RuntimeError):
+    """The state folder cannot be used. The message includes the remedy."""
+
+
+@contextmanager
+def lock_state(folder: Path) -> Iterator[None]:
+    """Create the folder if necessary, and hold its lock.
+
+    Raises:
+        StateFolderError: If another cluster holds the lock.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StateFolderError(
+                f"{folder} is in use by another running cluster: stop it, or pass another --state"
+            ) from None
+        yield
+
+
+def clear_state(folder: Path) -> None:
+    """Delete the folder's contents.
+
+    Raises:
+        StateFolderError: If the folder is in use or contains unknown files. Nothing is deleted in that case.
+    """
+    if not folder.exists():
+        return
+    if unknown := sorted(path.name for path in folder.iterdir() if path.name not in _KNOWN_ENTRIES):
+        examples = ", ".join(unknown[:3]) + (", …" if len(unknown) > 3 else "")
+        raise StateFolderError(
+            f"{folder} contains files that Segue did not create ({examples}): nothing was deleted; pass another --state"
+        )
+    with lock_state(folder):
+        for path in folder.iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            elif path.name != "lock":
+                path.unlink()
+
+
+def load_tenant_secret(folder: Path) -> str:
+    """Return the tenant secret in hex, generating it on first use."""
+    path = folder / "tenant.secret"
+    if not path.exists():
+        write_private_file(path, secrets.token_hex(32) + "\n")
+    return path.read_text().strip()
+
+
+def write_private_file(path: Path, text: str) -> None:
+    """Create a new file that only its owner can read."""
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        file.write(text)
