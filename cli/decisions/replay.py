@@ -13,9 +13,10 @@ from enum import Enum
 
 from cli.decisions.records import tier_word
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.knobs import POLICY_KNOBS
-from libs.controller.policy import Draw, rank, ttft_ms
 from libs.controller.protocol import Candidate, RankedCandidate
+from libs.controller.routing.knobs import ROUTING_KNOBS
+from libs.controller.routing.pick import rank, ttft_ms
+from libs.controller.routing.plan import TieBreak
 from libs.controller.wire.convert import from_proto
 
 _SAME = 1e-9  # relative difference of scores that float arithmetic in another order may make
@@ -73,8 +74,8 @@ def replay(record: pb.DecisionRecord) -> Replayed:
     places = {id(option): place for place, option in enumerate(options)}
     # Neither the recorded order nor its reverse: what the policy does not decide must not look decided.
     shuffled = sorted(options, key=lambda option: (option.candidate.cached_tokens, -option.candidate.epoch))
-    draw = Draw(record.drawn_by, record.seat, record.band_ms, record.draw_tokens)
-    ranked = rank(record.request_id, shuffled, tuple(record.avoid), POLICY_KNOBS, draw)
+    draw = TieBreak(record.drawn_by, record.seat, record.band_ms, record.draw_tokens)
+    ranked = rank(record.request_id, shuffled, tuple(record.avoid), ROUTING_KNOBS, draw)
     order = tuple(places[id(option)] for option in ranked)
     scores = tuple(option.candidate.ttft_ms for option in options)
     return Replayed(order, scores, tuple(_differences(record, order, scores)))

@@ -36,7 +36,7 @@ class LoadReleased:
 
 @dataclass(frozen=True, slots=True)
 class AttemptMeasured:
-    """An attempt completed: prediction against measurement, for the corrections. `way_ms`: how much later than its
+    """An attempt completed: prediction against measurement, for the corrections. `rtt_ms`: how much later than its
     worker measured it the first token was here (the offer's way, the answer's, both ends' delays): part of `timings`'
     first token.
     """
@@ -44,5 +44,5 @@ class AttemptMeasured:
     candidate: Candidate
     usage: Usage
     timings: Timings
-    way_ms: float = 0.0
+    rtt_ms: float = 0.0
     assignment: AssignmentId | None = None

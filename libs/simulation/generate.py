@@ -94,7 +94,7 @@ def _settings(draw: random.Random, roomy: bool) -> Settings:
         offer_timeout_ms=draw.choice((40.0, 100.0, 200.0)),
         offers_unanswered=draw.choice((1, 1, 2, 8)),
         prefix_copies=draw.choice((1, 1, 2)),
-        hold_least_ms=draw.choice((20.0, 60.0, 300.0)),
+        coalesce_min_prefill_ms=draw.choice((20.0, 60.0, 300.0)),
         queue=draw.choice((2, 8, 64)),
         queue_per_tenant=draw.choice((1, 4, 16)),
         attempts=draw.choice((3, 6)),

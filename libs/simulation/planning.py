@@ -11,14 +11,14 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-from libs.controller import candidates
-from libs.controller.coverage import covered, from_residency
-from libs.controller.facts import FactCache
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import FactKnobs
 from libs.controller.protocol import GenerationRequest, RankedCandidate, Tier
 from libs.controller.router.effects import PlanRequested
+from libs.controller.routing.coverage import covered, from_residency
+from libs.controller.routing.fact_cache import FactCache
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import FactKnobs
 from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from libs.controller.routing.planner import Variant, plan_request
 from libs.simulation import declared
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class Planner:
         if not self._named:
             return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_AWAY, "no catalog has answered yet"))
         if request.model != declared.MODEL_NAME:
-            return candidates.plan(request, (), self.fleet, self.world.agenda.now, effect.avoid)
+            return plan_request(request, (), self.fleet, self.world.agenda.now, effect.avoid)
         partial = effect.fresh and self._covered(effect)
         entry = self._variant(request)
         if effect.fresh and not partial and answers:
@@ -83,18 +83,18 @@ class Planner:
                 tails = (self.facts.node(declared.FINGERPRINT, link.hash) for link in reversed(entry.chain.tails()))
                 tail = next((node for node in tails if node is not None), None)
         entry = replace(entry, nodes=nodes, tail=tail)
-        plan = candidates.plan(request, (entry,), self.fleet, self.world.agenda.now, effect.avoid, herd=effect.herd)
+        plan = plan_request(request, (entry,), self.fleet, self.world.agenda.now, effect.avoid, held=effect.held)
         if partial:
             plan = from_residency(request, plan, effect.avoid, self.fleet.knobs) or plan
         return self._spoilt(plan)
 
     def _covered(self, effect: PlanRequested) -> bool:
-        if effect.whole or effect.herd is not None or effect.request.model != declared.MODEL_NAME:
+        if effect.whole or effect.held is not None or effect.request.model != declared.MODEL_NAME:
             return False
         return covered(effect.request, self._variant(effect.request), self.fleet, self.world.agenda.now, effect.avoid)
 
-    def _variant(self, request: GenerationRequest) -> candidates.Variant:
-        return candidates.Variant(self._model, declared.chain(request.tokens[: request.processed]))
+    def _variant(self, request: GenerationRequest) -> Variant:
+        return Variant(self._model, declared.chain(request.tokens[: request.processed]))
 
     def _spoilt(self, plan: Plan) -> Plan:
         if not self.misplans:

@@ -13,10 +13,8 @@ from libs.controller import discovery
 from libs.controller.discovery import WorkerUnavailable
 from libs.controller.errors import WireError
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fleet import Fleet
 from libs.controller.inbox import Inbox
-from libs.controller.knobs import DiscoveryKnobs, PolicyKnobs, RouterKnobs
-from libs.controller.prefix_holds import news
+from libs.controller.knobs import DiscoveryKnobs, RouterKnobs
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -46,6 +44,9 @@ from libs.controller.router.effects import (
     TimerKind,
 )
 from libs.controller.router.machine import RouterMachine
+from libs.controller.routing.bursts import updated_prefixes
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import RoutingKnobs
 from libs.simulation import declared
 from libs.simulation.links import Tunnel
 from libs.simulation.planning import Planner
@@ -79,17 +80,19 @@ class RouterNode:
         settings, coverage = self.world.schedule.settings, self.world.coverage
         knobs = RouterKnobs(
             offer_timeout_ms=settings.offer_timeout_ms,
-            offers_unanswered=settings.offers_unanswered,
-            attempts=settings.attempts,
-            queue=settings.queue,
-            queue_per_tenant=settings.queue_per_tenant,
-            prompt_rest_ms=settings.prompt_rest_ms,
+            max_inflight_offers=settings.offers_unanswered,
+            max_attempts=settings.attempts,
+            max_queue_size=settings.queue,
+            max_queue_size_per_tenant=settings.queue_per_tenant,
+            prompt_quarantine_ms=settings.prompt_rest_ms,
         )
         machine = RouterMachine(knobs, fence=self.world.router_fence)
         machine.reached = coverage.router_reached
         registry = discovery.Registry(DiscoveryKnobs(settings.heartbeat_ms, settings.expiry_ms))
         registry.rejected = coverage.rejected
-        fleet = Fleet(PolicyKnobs(prefix_copies=settings.prefix_copies, hold_least_ms=settings.hold_least_ms))
+        fleet = Fleet(
+            RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
+        )
         return machine, registry, fleet, Planner(self.world, fleet)
 
     def start(self) -> None:
@@ -157,10 +160,10 @@ class RouterNode:
             case Delta():
                 self.feed(rx.DeltaReceived(worker, value))
             case OfferReply():
-                self.fleet.replied(worker, value, now)
+                self.fleet.observe_reply(worker, value, now)
                 route = self.routes.get(value.assignment)
                 if value.reason is DeclineReason.PREFIX_GONE and route is not None:
-                    self.fleet.missed(route[1])
+                    self.fleet.invalidate_prefix(route[1])
                 self.feed(rx.ReplyReceived(worker, value))
             case Result():
                 self._carried.pop(value.assignment, None)
@@ -197,7 +200,7 @@ class RouterNode:
                 case discovery.HeartbeatAccepted():
                     self.fleet.observe(effect, self.world.agenda.now)
                     beat = effect.heartbeat
-                    told = news(beat, self.machine.awaited_prefixes)
+                    told = updated_prefixes(beat, self.machine.awaited_prefixes)
                     if told:
                         self.feed(rx.PrefixesReported(beat.worker, beat.epoch, told))
                     if self.machine.waiting and not beat.draining:

@@ -219,7 +219,9 @@ class Watch:
             left = (len(machine), machine.waiting, machine.held, router.timers, len(router.routes))
             if any(left) or self.shadows[name].active:
                 raise self.one_end.broken(f"{name} at rest has requests, waiters, held, timers, routes: {left}")
-            booked = {view.worker: sorted(view.bookings) for view in router.fleet.views().values() if view.bookings}
+            booked = {
+                view.worker: sorted(view.assumed_loads) for view in router.fleet.views().values() if view.assumed_loads
+            }
             if booked:
                 raise self.active.broken(f"{name} at rest has booked {booked}")
         for name, worker in self.world.workers.items():

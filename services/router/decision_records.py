@@ -41,10 +41,10 @@ def record_of(decision: Decision, router: str, decided_ms: int) -> catalog_pb2.D
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,
         avoid=decision.avoid,
-        drawn_by=decision.draw.name,
-        seat=decision.draw.seat,
-        band_ms=decision.draw.band_ms,
-        draw_tokens=decision.draw.tokens,
+        drawn_by=decision.tiebreak.name,
+        seat=decision.tiebreak.seat,
+        band_ms=decision.tiebreak.band_ms,
+        draw_tokens=decision.tiebreak.tokens,
         held_ms=decision.held_ms,
     )
     for option in decision.ranked:

@@ -1,4 +1,4 @@
-"""Plans: a request's name, its chain, the catalog's facts, then `libs.controller.candidates`.
+"""Plans: a request's name, its chain, the catalog's facts, then `libs.controller.routing.planner`.
 
 The machine asks for a plan and always gets one; a catalog that is away or slow makes it a poorer plan (what is
 remembered, or recompute), never a failed request. Only a name that was never heard of cannot be planned without it: the
@@ -13,15 +13,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from libs.continuation.errors import IdentityError
-from libs.controller import candidates
-from libs.controller.candidates import Variant
 from libs.controller.catalog_facts import Model
-from libs.controller.coverage import covered, from_residency
-from libs.controller.fleet import Fleet
 from libs.controller.protocol import GenerationRequest
 from libs.controller.router.effects import PlanRequested
 from libs.controller.router.events import Planned, RouterEvent
+from libs.controller.routing.coverage import covered, from_residency
+from libs.controller.routing.fleet import Fleet
 from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from libs.controller.routing.planner import Variant, make_variant, plan_request
 from libs.service.logs import get_logger
 from services.router.catalog.chunk_lookup import ChunkLookup
 from services.router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
@@ -77,12 +76,12 @@ class Planner:
     async def explain(self, request: GenerationRequest) -> Explanation:
         """The plan a request would get now. Raises ModelUnresolvedError, IdentityError."""
         models = await self._names.resolve(request.model)
-        entries = [candidates.variant(model, request) for model in models]
+        entries = [make_variant(model, request) for model in models]
         found = await asyncio.gather(
             *(self._lookups.complete(entry, request, _BY_HAND_S, always=True) for entry in entries)
         )
         variants = tuple(one.entry for one in found)
-        plan = candidates.plan(request, variants, self._fleet, now_ms())
+        plan = plan_request(request, variants, self._fleet, now_ms())
         return Explanation(plan, variants, min((one.revision for one in found), default=0))
 
     async def _answer(self, effect: PlanRequested) -> None:
@@ -120,7 +119,7 @@ class Planner:
             else:
                 entries = [self._lookups.remembered(entry, request) for entry in entries]
             ranking = time.perf_counter()
-            plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid, herd=effect.herd)
+            plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid, held=effect.held)
         ended = time.perf_counter()
         self._metrics.planned(ended - began, computed + ended - ranking)
         plan = replace(plan, revision=revision)
@@ -130,12 +129,12 @@ class Planner:
         """A plan from residency alone; None where the catalog's facts could matter."""
         request = effect.request
         # Who was held for a prefix is dealt among all who can fetch it, and not sent to the one who has it.
-        if effect.whole or effect.herd is not None:
+        if effect.whole or effect.held is not None:
             return None
         if not any(covered(request, entry, self._fleet, now_ms(), effect.avoid) for entry in entries):
             return None
         entries = [self._lookups.remembered(entry, request) for entry in entries]
-        plan = candidates.plan(request, entries, self._fleet, now_ms(), effect.avoid)
+        plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid)
         partial = from_residency(request, plan, effect.avoid, self._fleet.knobs)
         if partial is not None:
             self._metrics.lookup("covered")
@@ -152,7 +151,7 @@ def _variants(models: Sequence[Model], request: GenerationRequest) -> list[Varia
     entries = []
     for model in models:
         try:
-            entries.append(candidates.variant(model, request))
+            entries.append(make_variant(model, request))
         except IdentityError as error:
             log.error("a variant of the model cannot be hashed", fingerprint=model.fingerprint, reason=str(error))
     return entries

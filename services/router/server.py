@@ -15,12 +15,12 @@ from dataclasses import dataclass
 
 from libs.contracts.segue.v1 import router_pb2_grpc
 from libs.controller.catalog_facts import Endpoint
-from libs.controller.facts import FactCache
-from libs.controller.fleet import Fleet
 from libs.controller.router.effects import SendOffer
 from libs.controller.router.events import CapacityFreed
 from libs.controller.router.machine import RouterMachine
 from libs.controller.router.state import Phase
+from libs.controller.routing.fact_cache import FactCache
+from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service

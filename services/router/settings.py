@@ -7,7 +7,8 @@ from typing import ClassVar
 
 from pydantic import Field, field_validator
 
-from libs.controller.knobs import POLICY_KNOBS, DiscoveryKnobs, FactKnobs, PolicyKnobs, RouterKnobs
+from libs.controller.knobs import DiscoveryKnobs, RouterKnobs
+from libs.controller.routing.knobs import ROUTING_KNOBS, FactKnobs, RoutingKnobs
 from libs.pool.policy import PoolPolicy
 from libs.service.settings import Address, ServiceSettings
 
@@ -72,10 +73,12 @@ class RouterSettings(ServiceSettings):
         (), description="Shares of the work while requests wait, as TENANT=WEIGHT; a tenant that is not named has 1"
     )
     prefix_copies: int = Field(
-        POLICY_KNOBS.prefix_copies, ge=1, description="Workers that may compute one long prefix at a time"
+        ROUTING_KNOBS.prefix_copies, ge=1, description="Workers that may compute one long prefix at a time"
     )
-    hold_least_ms: float = Field(
-        POLICY_KNOBS.hold_least_ms, gt=0, description="Computing time, in ms, from which on a prefix is waited for"
+    coalesce_min_prefill_ms: float = Field(
+        ROUTING_KNOBS.coalesce_min_prefill_ms,
+        gt=0,
+        description="Computing time, in ms, from which on a prefix is waited for",
     )
     max_requests: int = Field(0, ge=0, description="Requests taken at once from all ingresses; 0: no ceiling")
     facts: int = Field(200_000, ge=0, description="Chunk facts remembered; the least recently used goes first")
@@ -98,22 +101,22 @@ class RouterSettings(ServiceSettings):
         """The machine's numbers."""
         return RouterKnobs(
             offer_timeout_ms=self.offer_timeout_ms,
-            offers_unanswered=self.offers_unanswered,
+            max_inflight_offers=self.offers_unanswered,
             default_deadline_ms=self.default_deadline_s * 1_000,
-            attempts=self.attempts,
-            worker_losses=self.worker_losses,
+            max_attempts=self.attempts,
+            max_worker_losses=self.worker_losses,
             prompt_crashes=self.worker_losses,
-            prompt_rest_ms=self.prompt_rest_s * 1_000,
-            queue=self.queue,
-            queue_per_tenant=self.queue_per_tenant,
+            prompt_quarantine_ms=self.prompt_rest_s * 1_000,
+            max_queue_size=self.queue,
+            max_queue_size_per_tenant=self.queue_per_tenant,
             tenant_weights=tuple(_weights(self.tenant_weights).items()),
         )
 
-    def policy_knobs(self) -> PolicyKnobs:
+    def policy_knobs(self) -> RoutingKnobs:
         """The policy's numbers. None that a ranking hangs on: a recorded decision is replayed without settings."""
-        return PolicyKnobs(
+        return RoutingKnobs(
             prefix_copies=self.prefix_copies,
-            hold_least_ms=self.hold_least_ms,
+            coalesce_min_prefill_ms=self.coalesce_min_prefill_ms,
         )
 
     def discovery_knobs(self) -> DiscoveryKnobs:

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from enum import Enum
 
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.policy import BY_REQUEST, Draw
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -19,7 +18,7 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.routing.plan import Herd
+from libs.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, TieBreak
 
 
 class TimerKind(Enum):
@@ -87,7 +86,7 @@ class Decision:
     attempts: tuple[AttemptRecord, ...]
     avoid: tuple[str, ...] = ()  # workers that were ranked behind all others
     revision: int = 0  # of the catalog's facts it was made from; 0 = from memory
-    draw: Draw = BY_REQUEST  # of near ties
+    tiebreak: TieBreak = DEFAULT_TIEBREAK  # of near ties
     held_ms: float = 0.0  # how long the request had been held for a prefix before
 
 
@@ -97,7 +96,7 @@ class PlanRequested:
 
     `fingerprint` pins the variant ("" = any of the name's); workers in `avoid` failed this request lately: rank them
     behind all others. `fresh` = ask the catalog for what is not known; False for a waiter that was planned before.
-    `whole` = a partial plan led nowhere: none is wanted this time. `herd`: it was held for a prefix.
+    `whole` = a partial plan led nowhere: none is wanted this time. `held`: it was held for a prefix.
     """
 
     request_id: str
@@ -107,7 +106,7 @@ class PlanRequested:
     avoid: tuple[str, ...]
     fresh: bool
     whole: bool = False
-    herd: Herd | None = None
+    held: HeldPrefix | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,6 @@ from libs.controller.errors import ControllerBugError
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fences import Fence, RouterFence
 from libs.controller.knobs import ROUTER_KNOBS, RouterKnobs
-from libs.controller.prefix_holds import PrefixHolds
 from libs.controller.protocol import (
     AssignmentId,
     AttemptReport,
@@ -86,7 +85,8 @@ from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
 from libs.controller.router.offer_windows import OfferWindows
 from libs.controller.router.quarantine import PromptGuard, prompt_hash
 from libs.controller.router.state import Attempt, Phase, RequestState
-from libs.controller.routing.plan import Herd, Hold
+from libs.controller.routing.bursts import PrefixHolds
+from libs.controller.routing.plan import HeldPrefix, Hold
 
 
 class Trigger(Enum):
@@ -169,11 +169,11 @@ class RouterActions:
         self.knobs = knobs
         self.fence = fence if fence is not None else Fence()
         self._hash_prompt = hash_prompt
-        self._guard = PromptGuard(knobs.prompt_crashes, knobs.prompt_rest_ms, knobs.prompts_remembered)
-        self._queue = FairQueue(knobs.queue, knobs.queue_per_tenant, dict(knobs.tenant_weights))
+        self._guard = PromptGuard(knobs.prompt_crashes, knobs.prompt_quarantine_ms, knobs.prompts_remembered)
+        self._queue = FairQueue(knobs.max_queue_size, knobs.max_queue_size_per_tenant, dict(knobs.tenant_weights))
         self._holds = PrefixHolds()
         self._stirred: list[Process] = []  # whose leading attempts ended in this step, or which are gone
-        self._windows = OfferWindows(knobs.offers_unanswered, knobs.queue, dict(knobs.tenant_weights))
+        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, dict(knobs.tenant_weights))
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[tuple[str, int], dict[str, None]] = {}  # (worker, epoch) -> requests active there
         # (worker, epoch) -> routes dropped there of late: (time, request, what a loss would say against it)
@@ -211,11 +211,11 @@ class RouterActions:
         early = state.finished_early()
         if early is not None:
             self._complete(state, early)
-        elif state.blame >= self.knobs.worker_losses:
+        elif state.blame >= self.knobs.max_worker_losses:
             self._fail(state, StatusCode.INTERNAL, f"{state.losses} workers were lost while they ran it")
         elif rests_ms > 0:
             self._fail(state, StatusCode.INTERNAL, resting(rests_ms))
-        elif state.spent >= self.knobs.attempts:
+        elif state.spent >= self.knobs.max_attempts:
             text = f"{state.spent} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
         else:
@@ -223,18 +223,18 @@ class RouterActions:
             state.plan_id = self._plans
             state.phase = Phase.PLANNING
             request = state.attempt_request(self._now)
-            herd = state.herd
-            if herd is not None:
-                herd = replace(herd, patience_ms=max(0.0, state.held_at_ms + herd.patience_ms - self._now))
+            held = state.held
+            if held is not None:
+                held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
             wanted = PlanRequested(request.request_id, state.plan_id, request, state.fingerprint, state.avoid, fresh)
-            self._out.append(replace(wanted, whole=whole, herd=herd))
+            self._out.append(replace(wanted, whole=whole, held=held))
 
     def _offer_next(self, state: RequestState) -> None:
         """Offers to the best candidate left, or goes on without one."""
         exhausted = not state.remaining
         ended = (
-            state.blame >= self.knobs.worker_losses
-            or state.spent >= self.knobs.attempts
+            state.blame >= self.knobs.max_worker_losses
+            or state.spent >= self.knobs.max_attempts
             or self._guard.rests_ms(state.prompt, self._now) > 0
         )
         if exhausted or ended:
@@ -277,21 +277,21 @@ class RouterActions:
         if self._windows.hold(_waiter(state), process) is None:
             state.phase = Phase.HELD
             return
-        text = f"{self.knobs.queue} requests wait for an answer of its worker already; try again later"
+        text = f"{self.knobs.max_queue_size} requests wait for an answer of its worker already; try again later"
         self._record(state)
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
 
     def _hold_for_prefix(self, state: RequestState, hold: Hold) -> bool:
         """Until others have computed what it would compute; False if too many are held already."""
-        if len(self._holds) >= self.knobs.queue:
+        if len(self._holds) >= self.knobs.max_queue_size:
             return False
         request_id = state.request.request_id
         self._windows.settled(request_id)
-        if state.herd is None:
-            state.herd = Herd(hold.prefix, hold.tokens, self._holds.seat(hold), hold.alone_ms)
+        if state.held is None:
+            state.held = HeldPrefix(hold.prefix, hold.tokens, self._holds.seat(hold), hold.alone_ms)
             state.held_at_ms = self._now
         else:
-            state.herd = replace(state.herd, prefix=hold.prefix, tokens=hold.tokens)
+            state.held = replace(state.held, prefix=hold.prefix, tokens=hold.tokens)
         self._holds.add(request_id, hold)
         state.phase = Phase.HELD
         self._out.append(SetTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id), hold.wait_ms))
@@ -313,8 +313,8 @@ class RouterActions:
     def _look_at_held(self) -> None:
         """Whoever is held for a window that is open now may use it; whose leaders have failed looks for others."""
         for process in self._stirred:
-            for held in self._holds.led_by(process):
-                state = self._requests[held]
+            for held_id in self._holds.led_by(process):
+                state = self._requests[held_id]
                 if self._enter(state, Trigger.PREFIX_NEWS):
                     self._release(state)
         while (request_id := self._windows.next()) is not None:
@@ -400,7 +400,7 @@ class RouterActions:
         if refusal is None:
             state.phase = Phase.WAITING
             return True
-        bound = self.knobs.queue if refusal is Refusal.QUEUE else self.knobs.queue_per_tenant
+        bound = self.knobs.max_queue_size if refusal is Refusal.QUEUE else self.knobs.max_queue_size_per_tenant
         whose = "requests" if refusal is Refusal.QUEUE else "requests of this tenant"
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, f"{bound} {whose} wait for capacity already; try again later")
         return False
@@ -589,7 +589,7 @@ class RouterMachine(RouterActions):
                 ):
                     self._release(state, expired=True)
             case PrefixesReported():
-                for request_id in self._holds.told((event.worker, event.epoch), event.prefixes):
+                for request_id in self._holds.waiting_for((event.worker, event.epoch), event.prefixes):
                     state = self._requests[request_id]
                     if self._step(state, Trigger.PREFIX_NEWS, event):
                         self._release(state)
@@ -845,7 +845,7 @@ class RouterMachine(RouterActions):
     def _lost_before(self, state: RequestState, event: WorkerUnavailable) -> None:
         """Its route was dropped a moment ago because its worker died: if that is one loss too many, it ends here."""
         live = self._requests.get(state.request.request_id) is state
-        too_many = live and state.active is not None and state.blame >= self.knobs.worker_losses
+        too_many = live and state.active is not None and state.blame >= self.knobs.max_worker_losses
         if too_many and self._step(state, Trigger.WORKER_LOST, event):
             self._over(state, Outcome.CANCELLED, f"worker {event.worker} {event.loss.value} before", cancel=True)
             self._offer_next(state)
@@ -897,9 +897,9 @@ def _blame(state: RequestState) -> float:
 def measured(attempt: Attempt, result: Result) -> AttemptMeasured:
     """What a completed attempt teaches. Offer and first token take their way too: that is the first token's time."""
     told = result.timings
-    way_ms = max(0.0, attempt.first_delta_ms - told.ttft_ms) if attempt.first_delta_ms is not None else 0.0
-    timings = replace(told, first_token_ms=told.first_token_ms + way_ms)
-    return AttemptMeasured(attempt.candidate, result.usage, timings, way_ms, attempt.assignment)
+    rtt_ms = max(0.0, attempt.first_delta_ms - told.ttft_ms) if attempt.first_delta_ms is not None else 0.0
+    timings = replace(told, first_token_ms=told.first_token_ms + rtt_ms)
+    return AttemptMeasured(attempt.candidate, result.usage, timings, rtt_ms, attempt.assignment)
 
 
 def _problem(submission: Submission) -> str:

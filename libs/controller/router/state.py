@@ -20,7 +20,7 @@ from libs.controller.protocol import (
 )
 from libs.controller.router.effects import AttemptRecord, Decision
 from libs.controller.router.fair_queue import Waiter
-from libs.controller.routing.plan import Herd, Obstacle, Plan
+from libs.controller.routing.plan import HeldPrefix, Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
 
@@ -111,7 +111,7 @@ class RequestState:
     waiter: Waiter | None = None  # as it was lent, while a wake is being tried
     passes: int = 0  # further waiters its slot may visit
     # held for a prefix
-    herd: Herd | None = None  # since it was held first; the patience as of then
+    held: HeldPrefix | None = None  # since it was held first; the patience as of then
     held_at_ms: float = 0.0  # when that was
     held_ms: float = 0.0  # how long it has been held in all, as of the last plan
     # what the requester is told
@@ -198,6 +198,6 @@ class RequestState:
             attempts=tuple(self.records),
             avoid=self.planned_avoid,
             revision=self.plan.revision,
-            draw=self.plan.draw,
+            tiebreak=self.plan.tiebreak,
             held_ms=self.held_ms,
         )

@@ -1,0 +1,1 @@
+"""Routing: choose a worker and a cached prefix for a request."""

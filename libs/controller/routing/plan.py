@@ -5,12 +5,27 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from libs.controller.policy import BY_REQUEST, Draw
 from libs.controller.protocol import (
     Pruned,
     RankedCandidate,
     StatusCode,
 )
+
+
+@dataclass(frozen=True, slots=True)
+class TieBreak:
+    """How near ties are drawn. `name`: hashed with each worker, "" = the request's id; `seat`: the workers' order is
+    turned by so many places; `band_ms`: how far beyond the best near ties reach at least, of those that begin behind
+    `tokens` or more.
+    """
+
+    name: str = ""
+    seat: int = 0
+    band_ms: float = 0.0
+    tokens: int = 0
+
+
+DEFAULT_TIEBREAK = TieBreak()
 
 
 class ObstacleKind(Enum):
@@ -60,7 +75,7 @@ class Hold:
 
 
 @dataclass(frozen=True, slots=True)
-class Herd:
+class HeldPrefix:
     """What is known of a request that was held when it is planned anew: for which prefix, the seat it was dealt among
     those held for it here, and how much longer it may be held (0 = no longer).
     """
@@ -68,7 +83,7 @@ class Herd:
     prefix: str
     tokens: int
     seat: int
-    patience_ms: float
+    remaining_wait_ms: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,4 +103,4 @@ class Plan:
     revision: int = 0
     hold: Hold | None = None
     leads: bool = False
-    draw: Draw = BY_REQUEST
+    tiebreak: TieBreak = DEFAULT_TIEBREAK

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from libs.controller.residency import bits
+from libs.controller.routing.prefix_index import bits
 from libs.simulation.traces.costs import Costs
 from libs.simulation.traces.recorded import Recorded
 from libs.simulation.traces.routing import Policy, Sample

@@ -10,12 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from libs.continuation import chain as chains
-from libs.controller import candidates
 from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -31,7 +28,10 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.residency import bits
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.planner import Variant, plan_request
+from libs.controller.routing.prefix_index import bits
 from libs.simulation.traces.costs import Costs, TierSet, Transfer
 from libs.simulation.traces.recorded import BLOCK_TOKENS, Recorded
 from libs.simulation.traces.routing import Factors, Policy, Sample
@@ -70,9 +70,9 @@ class _Blocks(dict[int, _Block]):
         return made
 
 
-def knobs(costs: Costs) -> PolicyKnobs:
+def knobs(costs: Costs) -> RoutingKnobs:
     """What a router of such workers is set to: their default costs, and when a heartbeat contains an assignment."""
-    return PolicyKnobs(
+    return RoutingKnobs(
         settle_ms=costs.stale_ms,
         default_prefill_ms_per_token=costs.prefill_ms,
         default_first_token_ms=costs.decode_ms,
@@ -89,7 +89,7 @@ class Segue(Policy):
         costs: Costs,
         tiers: TierSet,
         directory: Directory,
-        changed: PolicyKnobs | None = None,
+        changed: RoutingKnobs | None = None,
     ) -> None:
         self.fleet = Fleet(changed or knobs(costs))
         self._seed, self._costs, self._tiers, self._directory = seed, costs, tiers, directory
@@ -121,8 +121,8 @@ class Segue(Policy):
             if node is None:
                 break
             nodes.append(node)
-        entry = candidates.Variant(_MODEL, chains.Chain(_ROOT, 0, links), tuple(nodes))
-        plan = candidates.plan(asked, (entry,), self.fleet, now, first=1)
+        entry = Variant(_MODEL, chains.Chain(_ROOT, 0, links), tuple(nodes))
+        plan = plan_request(asked, (entry,), self.fleet, now, first=1)
         best = plan.ranked[0].candidate
         assignment = AssignmentId(name, 1)
         self.fleet.account(LoadAssumed(assignment, best), now)

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from libs.continuation.chain import Node as ChainLink
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
-from libs.controller.candidates import Variant
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.discovery import Registry, WorkerRecord
-from libs.controller.fleet import Fleet
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.planner import Variant
 from libs.controller.wire.convert import to_proto
 from services.router.clock import now_ms
 from services.router.planner import Explanation

@@ -25,7 +25,6 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 
 from libs.controller.errors import EncodingError, WireError
-from libs.controller.fleet import Fleet
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -40,6 +39,7 @@ from libs.controller.protocol import (
 )
 from libs.controller.router.effects import CloseRoute, SendCancel, SendOffer
 from libs.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
+from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
 from libs.pool.pool import GoDirectError, PoolError
 from libs.service.logs import get_logger
@@ -277,9 +277,9 @@ class Assignments:
     def _heard(self, carried: _Carried, value: TunnelValue) -> bool:
         match value:
             case OfferReply():
-                self._fleet.replied(carried.worker, value, now_ms())
+                self._fleet.observe_reply(carried.worker, value, now_ms())
                 if value.reason is DeclineReason.PREFIX_GONE and value.epoch == carried.epoch:
-                    self._fleet.missed(carried.candidate)
+                    self._fleet.invalidate_prefix(carried.candidate)
                 reason = "accepted" if value.accepted else value.reason.name.lower()
                 self._spans.answered(value.assignment, reason)
                 self._feed(ReplyReceived(carried.worker, value))

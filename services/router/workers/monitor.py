@@ -30,11 +30,11 @@ from libs.controller.discovery import (
     WorkerUnavailable,
 )
 from libs.controller.errors import WireError
-from libs.controller.fleet import Fleet
 from libs.controller.knobs import DiscoveryKnobs
-from libs.controller.prefix_holds import news
 from libs.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
 from libs.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent
+from libs.controller.routing.bursts import updated_prefixes
+from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
 from libs.service.logs import get_logger
 from libs.tunnel import ChannelFullError, Tunnel, TunnelClosedError
@@ -155,7 +155,7 @@ class WorkerMonitor:
     def _observe(self, observed: HeartbeatAccepted) -> None:
         self.fleet.observe(observed, now_ms())
         heartbeat = observed.heartbeat
-        told = news(heartbeat, self._awaited())
+        told = updated_prefixes(heartbeat, self._awaited())
         if told:
             self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, told))
         self.fleet.withhold(heartbeat.worker, not self._takes(heartbeat.worker))

@@ -15,9 +15,10 @@ from cli.decisions.records import moment_of, reason_of
 from cli.decisions.replay import Kind, NotReplayableError, replay
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import common_pb2
-from libs.controller import policy
-from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import Candidate, RankedCandidate, Tier
+from libs.controller.routing import pick as policy
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.plan import TieBreak
 from tests.cli.decisions.worlds import crowded, of_many, of_world, recorded
 
 
@@ -69,7 +70,7 @@ def test_a_part_of_a_ranking_is_no_ranking_of_its_own() -> None:
 def test_full_precision_is_needed() -> None:
     """Two candidates on the two sides of the band's edge, closer than 32 bits can tell."""
     best = 300.0
-    edge = best * (1 + PolicyKnobs().near_tie_ratio)
+    edge = best * (1 + RoutingKnobs().near_tie_ratio)
     names = [f"r{i}" for i in range(32)]
     records = [near(best, edge, edge * (1 + 1e-12), name=name) for name in names]
     assert all(replay(record).same for record in records)
@@ -87,16 +88,16 @@ def planted(kind: str) -> tuple[str, Callable[..., object]]:
 
     Options, Names = Sequence[RankedCandidate], Sequence[str]
 
-    def wider(name: str, options: Options, avoid: Names, _: PolicyKnobs, draw: policy.Draw) -> object:
-        return rank(name, options, avoid, PolicyKnobs(near_tie_ratio=0.5, near_tie_ms=50.0), draw)
+    def wider(name: str, options: Options, avoid: Names, _: RoutingKnobs, draw: TieBreak) -> object:
+        return rank(name, options, avoid, RoutingKnobs(near_tie_ratio=0.5, near_tie_ms=50.0), draw)
 
-    def narrower(name: str, options: Options, avoid: Names, _: PolicyKnobs, draw: policy.Draw) -> object:
-        return rank(name, options, avoid, PolicyKnobs(near_tie_ratio=0.0, near_tie_ms=0.0), draw)
+    def narrower(name: str, options: Options, avoid: Names, _: RoutingKnobs, draw: TieBreak) -> object:
+        return rank(name, options, avoid, RoutingKnobs(near_tie_ratio=0.0, near_tie_ms=0.0), draw)
 
-    def forgiving(name: str, options: Options, avoid: Names, knobs: PolicyKnobs, draw: policy.Draw) -> object:
+    def forgiving(name: str, options: Options, avoid: Names, knobs: RoutingKnobs, draw: TieBreak) -> object:
         return rank(name, options, (), knobs, draw)
 
-    def undealt(name: str, options: Options, avoid: Names, knobs: PolicyKnobs, draw: policy.Draw) -> object:
+    def undealt(name: str, options: Options, avoid: Names, knobs: RoutingKnobs, draw: TieBreak) -> object:
         return rank(name, options, avoid, knobs)
 
     def summed(candidate: Candidate) -> float:
@@ -115,7 +116,7 @@ def planted(kind: str) -> tuple[str, Callable[..., object]]:
 def test_a_planted_change_of_the_policy_is_noticed(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     records = [record for seed in range(60) for avoid in (False, True) if (record := of_world(seed, avoid))]
     records += [crowded(seed) for seed in range(5)]
-    records += [crowded(seed, draw=policy.Draw("cd", seed, 20.0)) for seed in range(5)]
+    records += [crowded(seed, draw=TieBreak("cd", seed, 20.0)) for seed in range(5)]
     assert all(replay(record).same for record in records)
     monkeypatch.setattr(subject, *planted(kind))
     different = [outcome for record in records if not (outcome := replay(record)).same]

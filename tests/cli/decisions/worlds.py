@@ -6,10 +6,6 @@ import random
 from dataclasses import replace
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller import candidates
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import POLICY_KNOBS
-from libs.controller.policy import BY_REQUEST, Draw, rank
 from libs.controller.protocol import (
     Candidate,
     DeclineReason,
@@ -22,6 +18,11 @@ from libs.controller.protocol import (
     Usage,
 )
 from libs.controller.router.effects import AttemptRecord, Decision, Outcome
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import ROUTING_KNOBS
+from libs.controller.routing.pick import rank
+from libs.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
+from libs.controller.routing.planner import make_variant, plan_request
 from services.router.decision_records import record_of
 from tests.libs.controller.world import MODEL, a_request, heartbeat, observe, random_world
 
@@ -31,7 +32,7 @@ def recorded(
     request_id: str,
     avoid: tuple[str, ...] = (),
     decided_ms: int = 1_000,
-    draw: Draw = BY_REQUEST,
+    draw: TieBreak = DEFAULT_TIEBREAK,
 ) -> pb.DecisionRecord:
     """The first candidate taken, the second one after a decline where there is one."""
     attempts = [attempt(0, Outcome.COMPLETED, ranked)]
@@ -63,11 +64,11 @@ def of_world(seed: int, avoid: bool = False) -> pb.DecisionRecord | None:
     request, fleet = replace(world.request, request_id=f"r{seed}"), world.fleet
     workers = sorted(fleet.views())
     shunned = tuple(workers[: len(workers) // 2]) if avoid else ()
-    plan = candidates.plan(request, (world.variant,), fleet, 0.0, shunned)
-    return recorded(plan.ranked, request.request_id, shunned, draw=plan.draw) if plan.ranked else None
+    plan = plan_request(request, (world.variant,), fleet, 0.0, shunned)
+    return recorded(plan.ranked, request.request_id, shunned, draw=plan.tiebreak) if plan.ranked else None
 
 
-def crowded(seed: int, workers: int = 200, draw: Draw = BY_REQUEST) -> pb.DecisionRecord:
+def crowded(seed: int, workers: int = 200, draw: TieBreak = DEFAULT_TIEBREAK) -> pb.DecisionRecord:
     """Many equals: more near ties than are kept of a ranking."""
     rng = random.Random(seed)
     base = Candidate("w", 1, "ab" * 32, Tier.NONE, compute_tokens=100, prefill_ms_per_token=1.0, first_token_ms=5.0)
@@ -78,7 +79,7 @@ def crowded(seed: int, workers: int = 200, draw: Draw = BY_REQUEST) -> pb.Decisi
         options.append(RankedCandidate(one, (), queue))
     name = f"crowd-{seed}"
     kept = rank(name, options, ())[:64]  # what is dealt is dealt among those that are kept
-    return recorded(rank(name, kept, (), POLICY_KNOBS, draw), name, draw=draw)
+    return recorded(rank(name, kept, (), ROUTING_KNOBS, draw), name, draw=draw)
 
 
 def of_many(seed: int, workers: int = 150) -> pb.DecisionRecord:
@@ -96,5 +97,5 @@ def of_many(seed: int, workers: int = 150) -> pb.DecisionRecord:
     ]
     observe(fleet, *beats)
     request = a_request(rng.randint(30, 600), name=f"many-{seed}")
-    plan = candidates.plan(request, (candidates.variant(MODEL, request),), fleet, 0.0)
-    return recorded(plan.ranked, request.request_id, draw=plan.draw)
+    plan = plan_request(request, (make_variant(MODEL, request),), fleet, 0.0)
+    return recorded(plan.ranked, request.request_id, draw=plan.tiebreak)

@@ -106,7 +106,7 @@ class Cluster:
         self.now = 0.0
         self.reorder = reorder
         self.codec = TunnelCodec()
-        self.router = RouterMachine(knobs or RouterKnobs(offers_unanswered=1 + seed % 3), fence=router_fence)
+        self.router = RouterMachine(knobs or RouterKnobs(max_inflight_offers=1 + seed % 3), fence=router_fence)
         self.worker_fence = worker_fence
         self.worker_knobs = worker_knobs or WorkerKnobs(max_control_tasks=3)
         self.workers: dict[str, SimWorker] = {}
@@ -446,7 +446,7 @@ class Cluster:
         kind = ObstacleKind.TOO_LONG if chance < 0.01 else ObstacleKind.NO_CAPACITY
         obstacle = None if options else Obstacle(kind, "no room")
         plan = Plan(options, (), obstacle, leads=self.rng.random() < 0.3)
-        if options and self.rng.random() < 0.2 and (wanted.herd is None or wanted.herd.patience_ms > 0):
+        if options and self.rng.random() < 0.2 and (wanted.held is None or wanted.held.remaining_wait_ms > 0):
             leader = options[0].candidate
             processes = ((leader.worker, leader.epoch),)
             plan = replace(plan, hold=Hold("ab", 256, processes, 40.0, 100.0))

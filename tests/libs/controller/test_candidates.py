@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from libs.continuation import chain as chains
 from libs.continuation import layout as layouts
-from libs.controller import candidates
 from libs.controller.catalog_facts import Chunk, LayerGroup
-from libs.controller.knobs import POLICY_KNOBS
-from libs.controller.policy import decode_cost, prefill_cost
 from libs.controller.protocol import Load, Pages, PrefillCost, Resident, Tier, TierCost
+from libs.controller.routing.knobs import ROUTING_KNOBS
+from libs.controller.routing.pick import decode_cost, prefill_cost
 from libs.controller.routing.plan import ObstacleKind, Plan
+from libs.controller.routing.planner import make_variant, plan_request
 from tests.libs.controller.world import (
     FULL,
     MODEL,
@@ -53,7 +53,7 @@ def transfer_ms(cost: TierCost | None, size: int) -> float:
     if size == 0:
         return 0.0
     if cost is None or cost.bytes_per_ms <= 0:
-        return POLICY_KNOBS.default_latency_ms + size / POLICY_KNOBS.default_bytes_per_ms
+        return ROUTING_KNOBS.default_latency_ms + size / ROUTING_KNOBS.default_bytes_per_ms
     return cost.latency_ms + size / cost.bytes_per_ms
 
 
@@ -155,8 +155,8 @@ def naive_best(world: World) -> dict[str, float]:
 
 
 def planned(world: World) -> Plan:
-    knobs = replace(POLICY_KNOBS, ranked=64)
-    return candidates.plan(world.request, [world.variant], world.fleet, 0.0, knobs=knobs)
+    knobs = replace(ROUTING_KNOBS, ranked=64)
+    return plan_request(world.request, [world.variant], world.fleet, 0.0, knobs=knobs)
 
 
 @settings(max_examples=300, deadline=None)
@@ -180,7 +180,7 @@ def test_the_best_of_every_worker_is_what_a_naive_search_finds(seed: int) -> Non
 
 
 def test_the_naive_search_notices_a_broken_window_rule(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("libs.controller.restores.first_needed", lambda group, boundary: 0)
+    monkeypatch.setattr("libs.controller.routing.restores.first_needed", lambda group, boundary: 0)
     with pytest.raises(AssertionError):
         test_the_best_of_every_worker_is_what_a_naive_search_finds()
 
@@ -190,9 +190,9 @@ def single(tiers: tuple[TierCost, ...] = (), **changes: object) -> tuple[World, 
     names = {group.name for group in MODEL.groups}
     nodes, tail = nodes_of(request, [names] * 4, [[] for _ in range(4)], tail=True)
     beat = heartbeat("w0", tiers=tiers, **changes)
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
-    world = World(request, candidates.variant(MODEL, request, nodes, tail), observe(Fleet(), beat), [beat], {"w0": {}})
+    world = World(request, make_variant(MODEL, request, nodes, tail), observe(Fleet(), beat), [beat], {"w0": {}})
     return world, planned(world)
 
 
@@ -211,45 +211,45 @@ def test_below_break_even_a_restore_is_never_chosen() -> None:
 
 def test_a_resident_tail_is_found_by_its_hash() -> None:
     request = a_request(700)
-    entry = candidates.variant(MODEL, request)
+    entry = make_variant(MODEL, request)
     tail = chains.tails_after(entry.chain.chunks[0].hash, request.tokens[256:512], 256)[4]
     held = (
         Resident(entry.chain.chunks[0].hash, 256, Tier.GPU, MODEL.fingerprint),
         Resident(tail.hash, tail.end, Tier.GPU, MODEL.fingerprint),
     )
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
     fleet = observe(Fleet(), heartbeat("w0", resident=held), heartbeat("w1"))
-    plan = candidates.plan(request, [entry], fleet, 0.0)
+    plan = plan_request(request, [entry], fleet, 0.0)
     assert (plan.ranked[0].candidate.worker, plan.ranked[0].candidate.cached_tokens) == ("w0", 256 + 80)
     assert plan.ranked[0].candidate.needed_pages == -(-716 // 16) - 21
 
 
 def test_a_prefill_under_way_counts_with_its_arrival_time() -> None:
     request = a_request(600)
-    entry = candidates.variant(MODEL, request)
+    entry = make_variant(MODEL, request)
     link = entry.chain.chunks[1]
     held = (Resident(link.hash, link.end, Tier.INFLIGHT, MODEL.fingerprint, arrival_ms=90.0),)
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
     fleet = observe(Fleet(), heartbeat("w0", resident=held), now_ms=1_000.0)
-    plan = candidates.plan(request, [entry], fleet, 1_030.0)
+    plan = plan_request(request, [entry], fleet, 1_030.0)
     best = plan.ranked[0].candidate
     assert best.tier is Tier.INFLIGHT and best.load_ms == 60.0
     assert best.ttft_ms == pytest.approx(60 + 88 * 1.0 + 20)
 
 
 def test_obstacles_say_whether_waiting_can_help() -> None:
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
     request = a_request(100)
-    entry = candidates.variant(MODEL, request)
+    entry = make_variant(MODEL, request)
 
     def kind(fleet: Fleet, value=request) -> ObstacleKind | None:  # type: ignore[no-untyped-def]
-        obstacle = candidates.plan(value, [candidates.variant(MODEL, value)], fleet, 0.0).obstacle
+        obstacle = plan_request(value, [make_variant(MODEL, value)], fleet, 0.0).obstacle
         return obstacle.kind if obstacle else None
 
-    none = candidates.plan(request, [], Fleet(), 0.0).obstacle
+    none = plan_request(request, [], Fleet(), 0.0).obstacle
     assert none is not None and none.kind is ObstacleKind.UNKNOWN_MODEL
     assert kind(Fleet()) is ObstacleKind.NO_WORKER
     assert kind(observe(Fleet(), heartbeat("w", models=("other",)))) is ObstacleKind.NO_WORKER
@@ -267,20 +267,20 @@ def test_one_stale_gpu_candidate_leaves_the_lower_tiers_of_its_worker() -> None:
     names = {group.name for group in MODEL.groups}
     replicas = [[("w0", FULL.name), ("w0", WINDOW.name)] for _ in range(4)]
     nodes, _ = nodes_of(request, [names] * 4, replicas)
-    entry = candidates.variant(MODEL, request, nodes)
+    entry = make_variant(MODEL, request, nodes)
     held = tuple(Resident(link.hash, link.end, Tier.GPU, MODEL.fingerprint) for link in entry.chain.chunks)
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
-    plan = candidates.plan(request, [entry], observe(Fleet(), heartbeat("w0", resident=held)), 0.0)
+    plan = plan_request(request, [entry], observe(Fleet(), heartbeat("w0", resident=held)), 0.0)
     assert [option.candidate.tier for option in plan.ranked] == [Tier.GPU, Tier.SSD, Tier.NONE]
     assert plan.ranked[1].chain[0].chunk.start == 0
 
 
 def test_many_idle_workers_are_bounded_and_the_resident_one_is_found() -> None:
-    from libs.controller.fleet import Fleet
+    from libs.controller.routing.fleet import Fleet
 
     request = a_request(600)
-    entry = candidates.variant(MODEL, request)
+    entry = make_variant(MODEL, request)
     link = entry.chain.chunks[0]
     fleet = Fleet()
     for index in range(400):
@@ -290,10 +290,10 @@ def test_many_idle_workers_are_bounded_and_the_resident_one_is_found() -> None:
                 beat, resident=(Resident(link.hash, 256, Tier.GPU, MODEL.fingerprint),), prefill=(PrefillCost(1, 0.5),)
             )
         observe(fleet, beat)
-    plan = candidates.plan(request, [entry], fleet, 0.0)
-    assert plan.ranked[0].candidate.worker == "w399" and len(plan.ranked) == 2 + POLICY_KNOBS.considered_others
+    plan = plan_request(request, [entry], fleet, 0.0)
+    assert plan.ranked[0].candidate.worker == "w399" and len(plan.ranked) == 2 + ROUTING_KNOBS.considered_others
     counts = {p.reason: p.count for p in plan.pruned}
-    assert counts["bound"] == 399 - POLICY_KNOBS.considered_others
+    assert counts["bound"] == 399 - ROUTING_KNOBS.considered_others
 
 
 def order_digest() -> str:
@@ -314,5 +314,5 @@ def test_ranking_does_not_depend_on_the_hash_seed_or_on_the_order_of_heartbeats(
         other = type(world.fleet)()
         observe(other, *reversed(world.heartbeats))
         other.fixed = world.fleet.fixed
-        assert candidates.plan(world.request, [world.variant], other, 0.0).ranked == before[: POLICY_KNOBS.ranked]
+        assert plan_request(world.request, [world.variant], other, 0.0).ranked == before[: ROUTING_KNOBS.ranked]
     assert SALT

@@ -42,7 +42,7 @@ def test_without_faults_everything_completes_in_one_attempt_per_decline() -> Non
 
 
 def test_overload_with_a_short_queue_ends_every_request() -> None:
-    knobs = RouterKnobs(queue=2, queue_per_tenant=1)
+    knobs = RouterKnobs(max_queue_size=2, max_queue_size_per_tenant=1)
     outcomes = Counter[str]()
     for seed in range(25):
         outcomes.update(cluster.run(seed, 0.05, 14, workers=1, knobs=knobs).outcomes())

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller import smoothing
-from libs.controller.corrections import Corrections, Said, believed
-from libs.controller.knobs import POLICY_KNOBS
 from libs.controller.protocol import Candidate, Tier, Timings
+from libs.controller.routing import smoothing
+from libs.controller.routing.corrections import Corrections, Said, believed
+from libs.controller.routing.knobs import ROUTING_KNOBS
 
 TRUE_MS = 0.15  # a prompt token
 FIRST_MS = 12.0
@@ -52,7 +52,7 @@ def test_equal_workers_are_believed_equal_whatever_they_say(seed: int) -> None:
 
 
 def test_without_doubt_equal_workers_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("libs.controller.corrections.believed", lambda level, usual, doubt: level)
+    monkeypatch.setattr("libs.controller.routing.corrections.believed", lambda level, usual, doubt: level)
     with pytest.raises(AssertionError):
         test_equal_workers_are_believed_equal_whatever_they_say()
 
@@ -106,7 +106,7 @@ def test_who_is_gone_or_changes_its_model_is_no_measure_for_others() -> None:
     corrections.forget("c")
     assert not corrections._levels and corrections.of("a").prefill == 1.0
     assert corrections.changed == {"a", "b", "c"}
-    assert POLICY_KNOBS.correction_doubt > 0
+    assert ROUTING_KNOBS.correction_doubt > 0
 
 
 def test_a_worker_that_says_that_it_became_slower_is_believed_unless_it_always_varies() -> None:

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller import candidates
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.feedback import AttemptMeasured
-from libs.controller.fleet import Fleet
 from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, Tier, Timings, Usage
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.planner import make_variant, plan_request
 from tests.libs.controller.world import MODEL, a_request, heartbeat
 
 WORKERS = [f"w{number:02}" for number in range(40)]
@@ -50,7 +50,7 @@ def chosen(seed: int, slow: str = "", requests: int = 80) -> Counter[str]:
     for number in range(requests):
         tokens = tuple(range(number * 7_000, (number + 1) * 7_000))  # one that begins as another goes where that went
         request = replace(a_request(7_000, name=f"r{number}"), tokens=tokens)
-        plan = candidates.plan(request, [candidates.variant(MODEL, request)], fleet, 50.0)
+        plan = plan_request(request, [make_variant(MODEL, request)], fleet, 50.0)
         found[plan.ranked[0].candidate.worker] += 1
     return found
 
@@ -66,5 +66,5 @@ def test_a_slow_worker_among_equals_gets_nothing_new() -> None:
 
 
 def test_what_is_believed_without_doubt_herds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("libs.controller.corrections.believed", lambda level, usual, doubt: level)
+    monkeypatch.setattr("libs.controller.routing.corrections.believed", lambda level, usual, doubt: level)
     assert len(chosen(1)) < 8

@@ -12,13 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller import candidates
-from libs.controller.candidates import variant
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fixed import NOTHING, Beyond, FixedCosts, first_ms, part_of
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import POLICY_KNOBS
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -30,6 +25,10 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
+from libs.controller.routing.fixed import NOTHING, Beyond, FixedCosts, first_ms, part_of
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import ROUTING_KNOBS
+from libs.controller.routing.planner import make_variant, plan_request
 from tests.libs.controller.world import MODEL, a_request, fixed_ms, heartbeat, observe
 
 F = MODEL.fingerprint
@@ -39,31 +38,31 @@ BUSY = replace(ONE, queue_ms=50.0)
 
 def predicted(costs: FixedCosts, one: Candidate = ONE) -> Candidate:
     """With what is known now."""
-    own = one.first_token_ms + costs.way_ms(F, one.worker)
+    own = one.first_token_ms + costs.rtt_ms(F, one.worker)
     return replace(one, first_token_ms=first_ms(own, costs.of(F)[one.tier]))
 
 
-def learn(costs: FixedCosts, one: Candidate, timings: Timings, way_ms: float = 0.0) -> None:
+def learn(costs: FixedCosts, one: Candidate, timings: Timings, rtt_ms: float = 0.0) -> None:
     """One attempt that was predicted with what is known now; its first token is measured without the way."""
     said = predicted(costs, one)
-    beyond = costs.predicted(said, costs.way_ms(F, one.worker))
-    costs.learn(said, replace(timings, first_token_ms=timings.first_token_ms + way_ms), way_ms, beyond)
+    beyond = costs.predicted(said, costs.rtt_ms(F, one.worker))
+    costs.learn(said, replace(timings, first_token_ms=timings.first_token_ms + rtt_ms), rtt_ms, beyond)
 
 
 def test_a_crowd_makes_no_way_longer_and_may_prove_it_shorter() -> None:
     costs = FixedCosts()
     for number in range(30):
         learn(costs, replace(ONE, worker="wv"[number % 2]), Timings(0.0, 0.0, 4.0, 5.0), 3.0 + number % 3)
-    before = costs.way_ms(F, "w")
+    before = costs.rtt_ms(F, "w")
     for number in range(30):
         learn(costs, replace(BUSY, worker="w"), Timings(50.0, 0.0, 4.0, 5.0), 200.0 + number)
-    assert costs.way_ms(F, "w") == before < 6
+    assert costs.rtt_ms(F, "w") == before < 6
     for number in range(15):
         learn(costs, replace(ONE, worker="w"), Timings(0.0, 0.0, 4.0, 5.0), 100.0 + number)
-    assert costs.way_ms(F, "w") > 50, "an idle worker that is far is far"
+    assert costs.rtt_ms(F, "w") > 50, "an idle worker that is far is far"
     for _ in range(30):
         learn(costs, replace(BUSY, worker="w"), Timings(50.0, 0.0, 4.0, 5.0), 3.0)
-    assert costs.way_ms(F, "w") < 6
+    assert costs.rtt_ms(F, "w") < 6
 
 
 def test_half_of_the_predictions_are_soon_too_high_and_half_too_low() -> None:
@@ -75,12 +74,12 @@ def test_half_of_the_predictions_are_soon_too_high_and_half_too_low() -> None:
         ratios.append((4.0 + predicted(costs).first_token_ms) / (queue + 4.0 + first + way))
         learn(costs, ONE, Timings(queue, 0.0, 4.0, first), way)
     assert median(ratios[20:]) == pytest.approx(1.0, abs=0.06)
-    assert costs.way_ms(F, "w") == pytest.approx(3.0, rel=0.25)
+    assert costs.rtt_ms(F, "w") == pytest.approx(3.0, rel=0.25)
     assert costs.of(F)[Tier.GPU] == pytest.approx(8.0, rel=0.25)
     assert costs.of(F)[Tier.NONE] == pytest.approx(8.0, rel=0.25), (
         "a tier without measurements is taken for a usual one"
     )
-    assert costs.of("another") == NOTHING and costs.way_ms("another", "w") == 0.0
+    assert costs.of("another") == NOTHING and costs.rtt_ms("another", "w") == 0.0
 
 
 def test_a_wait_that_was_predicted_is_no_part_of_it() -> None:
@@ -93,7 +92,7 @@ def test_a_wait_that_was_predicted_is_no_part_of_it() -> None:
 def test_a_few_attempts_are_enough_and_one_is_not() -> None:
     costs = FixedCosts()
     for count in range(8):
-        assert (costs.of(F)[Tier.GPU] > 0) == (count >= POLICY_KNOBS.fixed_prior)
+        assert (costs.of(F)[Tier.GPU] > 0) == (count >= ROUTING_KNOBS.fixed_prior)
         costs.learn(ONE, Timings(0.0, 0.0, 4.0, 25.0), 0.0, Beyond())
     assert costs.of(F)[Tier.GPU] == pytest.approx(20.0)
 
@@ -107,7 +106,7 @@ def test_it_is_bounded_and_frozen_in_overload() -> None:
         for _ in range(40):
             slow = replace(BUSY, first_token_ms=first)
             costs.learn(slow, Timings(0.0, 0.0, 4.0, 9_000.0), 0.0, Beyond())
-        assert costs.of(F)[Tier.GPU] == max(POLICY_KNOBS.fixed_bound_ms, first), "a slow device is slow in all"
+        assert costs.of(F)[Tier.GPU] == max(ROUTING_KNOBS.fixed_bound_ms, first), "a slow device is slow in all"
 
 
 def test_a_negative_one_leaves_something_of_a_first_token() -> None:
@@ -147,20 +146,20 @@ def test_a_way_is_the_workers_own_as_far_as_it_clearly_differs() -> None:
         learn(costs, replace(ONE, worker="near"), Timings(0.0, 0.0, 4.0, 5.0), 4.0 * draw.uniform(0.7, 1.3))
         if number % 2:
             learn(costs, replace(ONE, worker="far"), Timings(0.0, 0.0, 4.0, 5.0), 40.0 * draw.uniform(0.7, 1.3))
-    assert costs.way_ms(F, "v") == costs.way_ms(F, "unknown") < 8, "not measured again, it is taken for one of them"
-    assert costs.way_ms(F, "far") == pytest.approx(40.0, rel=0.2)
+    assert costs.rtt_ms(F, "v") == costs.rtt_ms(F, "unknown") < 8, "not measured again, it is taken for one of them"
+    assert costs.rtt_ms(F, "far") == pytest.approx(40.0, rel=0.2)
     costs.forget("far")
-    assert costs.way_ms(F, "far") < 8
+    assert costs.rtt_ms(F, "far") < 8
 
 
 def test_a_plan_counts_it_to_the_first_token_of_its_tier() -> None:
     request = a_request(600)
-    entry = variant(MODEL, request)
+    entry = make_variant(MODEL, request)
     held = tuple(Resident(link.hash, link.end, Tier.GPU, F) for link in entry.chain.chunks)
     fleet = observe(Fleet(), heartbeat("w", resident=held))
-    before = {o.candidate.tier: o.candidate for o in candidates.plan(request, (entry,), fleet, 0.0).ranked}
+    before = {o.candidate.tier: o.candidate for o in plan_request(request, (entry,), fleet, 0.0).ranked}
     fixed_ms(fleet, {Tier.GPU: 7.0})
-    after = {o.candidate.tier: o.candidate for o in candidates.plan(request, (entry,), fleet, 0.0).ranked}
+    after = {o.candidate.tier: o.candidate for o in plan_request(request, (entry,), fleet, 0.0).ranked}
     assert after[Tier.GPU].first_token_ms == before[Tier.GPU].first_token_ms + 7.0
     assert after[Tier.GPU].ttft_ms == pytest.approx(before[Tier.GPU].ttft_ms + 7.0)
     assert after[Tier.NONE] == before[Tier.NONE]
@@ -189,7 +188,7 @@ def test_own_assignments_are_lanes_from_offer_to_end_and_those_of_others_as_hear
     assert lanes(fleet) == 2
     fleet.account(LoadAssumed(first, ONE), 1.0)
     assert lanes(fleet) == 3
-    fleet.replied("w", OfferReply(first, 1, True, load=Load(0.0, active=3)), 2.0)
+    fleet.observe_reply("w", OfferReply(first, 1, True, load=Load(0.0, active=3)), 2.0)
     fleet.account(OfferAccepted(first), 2.0)
     assert lanes(fleet) == 3, "the reply counts the assignment itself"
     fleet.account(LoadAssumed(second, ONE), 3.0)
@@ -210,15 +209,15 @@ def test_own_assignments_are_lanes_from_offer_to_end_and_those_of_others_as_hear
 def test_beside_lanes_a_request_waits_for_half_a_step_and_shares_the_next() -> None:
     fleet = observe(Fleet(), heartbeat("w", decode=(DecodeCost(1, 10.0), DecodeCost(8, 24.0))))
     request = a_request(200)
-    entry = variant(MODEL, request)
-    found = [candidates.plan(request, (entry,), fleet, 0.0).ranked[0].candidate]
+    entry = make_variant(MODEL, request)
+    found = [plan_request(request, (entry,), fleet, 0.0).ranked[0].candidate]
     fleet.account(LoadAssumed(AssignmentId("o", 1), replace(ONE, compute_tokens=0)), 0.0)
-    found.append(candidates.plan(request, (entry,), fleet, 500.0).ranked[0].candidate)
+    found.append(plan_request(request, (entry,), fleet, 500.0).ranked[0].candidate)
     assert [one.queue_ms for one in found] == [0.0, 5.0] and [one.first_token_ms for one in found] == [10.0, 24.0]
     # A prompt of one iteration is not stretched: the lanes' step in it is the first token's.
     assert [one.prefill_ms_per_token for one in found] == [1.0, pytest.approx(1.0 + 15 * 10.0 / 8_192)]
     fleet.account(LoadReleased(AssignmentId("o", 1)), 501.0)
-    assert candidates.plan(request, (entry,), fleet, 502.0).ranked[0].candidate == found[0]
+    assert plan_request(request, (entry,), fleet, 502.0).ranked[0].candidate == found[0]
 
 
 ATTEMPTS = st.lists(
@@ -243,7 +242,7 @@ def as_from_scratch(attempts: list[tuple[str, Tier, float, float, float, bool]])
             costs.forget(worker)
         fresh = copy.deepcopy(costs)
         fresh._models[F].levels.clear()
-        assert [costs.way_ms(F, one) for one in "abc"] == [fresh.way_ms(F, one) for one in "abc"]
+        assert [costs.rtt_ms(F, one) for one in "abc"] == [fresh.rtt_ms(F, one) for one in "abc"]
 
 
 @settings(deadline=None)

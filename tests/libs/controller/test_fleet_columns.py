@@ -10,14 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller import candidates, residency, smoothing
-from libs.controller.bounds import _mixed
-from libs.controller.candidates import Variant, variant
 from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
 from libs.controller.feedback import LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
-from libs.controller.policy import band_ms, mixed
 from libs.controller.protocol import (
     AssignmentId,
     GenerationRequest,
@@ -30,10 +24,18 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.residency import ResidencyIndex
+from libs.controller.routing import planner as candidates
+from libs.controller.routing import prefix_index as residency
+from libs.controller.routing import smoothing
+from libs.controller.routing.bounds import _mixed
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from libs.controller.routing.pick import band_ms, mixed
 from libs.controller.routing.plan import Plan
-from libs.controller.table import Table
-from libs.controller.ways import Ways
+from libs.controller.routing.planner import Variant, make_variant, plan_request
+from libs.controller.routing.prefix_index import PrefixIndex
+from libs.controller.routing.table import Table
+from libs.controller.routing.ways import Ways
 from tests.libs.controller.world import (
     FULL,
     MODEL,
@@ -46,7 +48,7 @@ from tests.libs.controller.world import (
     with_fixed,
 )
 
-EVERYBODY = replace(POLICY_KNOBS, considered=10_000, considered_others=10_000, ranked=10_000)
+EVERYBODY = replace(ROUTING_KNOBS, considered=10_000, considered_others=10_000, ranked=10_000)
 
 
 def large(seed: int, workers: int) -> tuple[Fleet, GenerationRequest, Variant]:
@@ -54,7 +56,7 @@ def large(seed: int, workers: int) -> tuple[Fleet, GenerationRequest, Variant]:
     draw = random.Random(seed)
     request = a_request(draw.randint(600, 2_600), name=f"r{seed}")
     names = [f"w{number:03}" for number in range(workers)]
-    empty = variant(MODEL, request)
+    empty = make_variant(MODEL, request)
     count = len(empty.chain.chunks)
     disks = [[(name, group.name) for name in draw.sample(names, 3) for group in (FULL, WINDOW)] for _ in range(count)]
     durable = [{FULL.name, WINDOW.name}] * draw.randint(0, count)
@@ -84,11 +86,11 @@ def large(seed: int, workers: int) -> tuple[Fleet, GenerationRequest, Variant]:
         )
     fleet = observe(Fleet(), *beats)
     with_fixed(fleet, draw)
-    return fleet, request, variant(MODEL, request, nodes)
+    return fleet, request, make_variant(MODEL, request, nodes)
 
 
-def plan(fleet: Fleet, request: GenerationRequest, entry: Variant, knobs: PolicyKnobs | None = None) -> Plan:
-    return candidates.plan(request, (entry,), fleet, 0.0, knobs=knobs)
+def plan(fleet: Fleet, request: GenerationRequest, entry: Variant, knobs: RoutingKnobs | None = None) -> Plan:
+    return plan_request(request, (entry,), fleet, 0.0, knobs=knobs)
 
 
 @settings(max_examples=60, deadline=None)
@@ -101,15 +103,15 @@ def test_the_few_that_are_scored_hold_the_best_of_all(seed: int, workers: int) -
         best = min(one.candidate.ttft_ms for one in every.ranked)
         found = min(one.candidate.ttft_ms for one in few.ranked)
         assert found == pytest.approx(best)
-        assert few.ranked[0].candidate.ttft_ms <= band_ms(best, POLICY_KNOBS)
+        assert few.ranked[0].candidate.ttft_ms <= band_ms(best, ROUTING_KNOBS)
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 10**9), st.sampled_from([14, 30, 60]))
 def test_who_is_not_looked_at_would_not_have_been_ranked(seed: int, workers: int) -> None:
     fleet, request, entry = large(seed, workers)
-    found = plan(fleet, request, entry, replace(EVERYBODY, ranked=POLICY_KNOBS.ranked)).ranked
-    assert found == plan(fleet, request, entry, EVERYBODY).ranked[: POLICY_KNOBS.ranked]
+    found = plan(fleet, request, entry, replace(EVERYBODY, ranked=ROUTING_KNOBS.ranked)).ranked
+    assert found == plan(fleet, request, entry, EVERYBODY).ranked[: ROUTING_KNOBS.ranked]
 
 
 def test_columns_that_only_moved_are_those_that_would_be_written() -> None:
@@ -120,7 +122,7 @@ def test_columns_that_only_moved_are_those_that_would_be_written() -> None:
         if booked and draw.random() < 0.4:
             fleet.account(LoadReleased(booked.pop(draw.randrange(len(booked)))), float(number))
         else:
-            best = candidates.plan(request, (entry,), fleet, float(number)).ranked
+            best = plan_request(request, (entry,), fleet, float(number)).ranked
             if best:
                 booked.append(AssignmentId(f"b{number}", 1))
                 fleet.account(LoadAssumed(booked[-1], draw.choice(best).candidate), float(number))
@@ -171,7 +173,7 @@ def test_of_many_idle_workers_the_draw_is_among_all() -> None:
     first = set()
     for number in range(60):
         request = a_request(200, name=f"r{number}")  # too short for others to wait for it
-        entry = variant(MODEL, request)
+        entry = make_variant(MODEL, request)
         chosen = [plan(fleet, request, entry, knobs).ranked[0].candidate.worker for knobs in (None, EVERYBODY)]
         assert chosen[0] == chosen[1]
         first.add(chosen[0])
@@ -191,7 +193,7 @@ def test_a_queue_drains_while_nothing_is_heard() -> None:
     assert view is not None
     assert [view.queue_ms(now) for now in (1_000.0, 1_060.0, 1_500.0)] == [100.0, 40.0, 0.0]
     request = a_request(600)
-    ranked = candidates.plan(request, (variant(MODEL, request),), fleet, 1_060.0).ranked
+    ranked = plan_request(request, (make_variant(MODEL, request),), fleet, 1_060.0).ranked
     assert ranked[0].candidate.queue_ms == 40.0
     # What is booked when the worker has long been idle takes its own time from then on.
     fleet.account(LoadAssumed(AssignmentId("r", 1), ranked[0].candidate), 2_000.0)
@@ -201,7 +203,7 @@ def test_a_queue_drains_while_nothing_is_heard() -> None:
 def test_what_was_just_assigned_is_on_its_way_there() -> None:
     fleet = observe(Fleet(), *(heartbeat(f"w{number}") for number in range(4)))
     first, second = a_request(1_100, name="a"), a_request(1_100, name="b")
-    entry = variant(MODEL, first)
+    entry = make_variant(MODEL, first)
     best = plan(fleet, first, entry).ranked[0].candidate
     fleet.account(LoadAssumed(AssignmentId("a", 1), best), 0.0)
     found = {(one.candidate.worker, one.candidate.tier): one.candidate for one in plan(fleet, second, entry).ranked}
@@ -216,12 +218,12 @@ def test_only_a_heartbeat_says_what_is_still_on_its_way() -> None:
     """An offer's reply does not: until the next heartbeat comes, others must know what was assigned before it."""
     fleet = observe(Fleet(), *(heartbeat(f"w{number}") for number in range(4)))
     first, second = a_request(1_100, name="a"), a_request(1_100, name="b")
-    entry, assignment, other = variant(MODEL, first), AssignmentId("a", 1), AssignmentId("x", 1)
+    entry, assignment, other = make_variant(MODEL, first), AssignmentId("a", 1), AssignmentId("x", 1)
     best = plan(fleet, first, entry).ranked[0].candidate
     fleet.account(LoadAssumed(assignment, best), 0.0)
-    fleet.replied(best.worker, OfferReply(assignment, best.epoch, True), 1.0)
+    fleet.observe_reply(best.worker, OfferReply(assignment, best.epoch, True), 1.0)
     fleet.account(OfferAccepted(assignment), 1.0)
-    fleet.replied(best.worker, OfferReply(other, best.epoch, False, load=Load(900.0)), 200.0)
+    fleet.observe_reply(best.worker, OfferReply(other, best.epoch, False, load=Load(900.0)), 200.0)
     view = fleet.view(best.worker)
     assert view is not None and view.queue_ms(200.0) == 900.0 and not view.booked_pages, "its counts contain it"
     tiers = {one.candidate.tier for one in plan(fleet, second, entry).ranked if one.candidate.worker == best.worker}
@@ -260,7 +262,7 @@ def test_the_index_says_what_a_plain_one_would(operations: list[tuple[str, int, 
 
 
 def as_plain(operations: list[tuple[str, int, int, Tier]]) -> None:
-    index, plain = ResidencyIndex(), dict[tuple[str, str], set[Tier]]()
+    index, plain = PrefixIndex(), dict[tuple[str, str], set[Tier]]()
     for kind, number, at, tier in operations:
         worker, name = f"w{number}", NAMES[at]
         if kind == "add":
@@ -292,7 +294,7 @@ def as_plain(operations: list[tuple[str, int, int, Tier]]) -> None:
 
 
 def test_an_index_that_comes_and_goes_keeps_no_history() -> None:
-    index = ResidencyIndex()
+    index = PrefixIndex()
     for number in range(5_000):
         name = f"{number:064x}"
         index.apply(heartbeat("w", resident=(Resident(name, 256, Tier.GPU, "f"),)), 0.0, reset=False)
@@ -302,7 +304,7 @@ def test_an_index_that_comes_and_goes_keeps_no_history() -> None:
 
 def test_equal_holders_are_one_object_however_they_came_about() -> None:
     """Or whoever reads a chain would look at the same holders again and again."""
-    index = ResidencyIndex()
+    index = PrefixIndex()
     slots = [index.slot(f"w{number:03}") for number in range(100)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(residency, "_SHARED", 2)
@@ -363,12 +365,12 @@ def test_a_planted_table_that_never_looks_again_is_caught() -> None:
             pass
 
     class Planted(Table):
-        def __init__(self, knobs: PolicyKnobs) -> None:
+        def __init__(self, knobs: RoutingKnobs) -> None:
             super().__init__(knobs)
             self._open = Kept()
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(AssertionError):
-        patch.setattr("libs.controller.fleet.Table", Planted)
+        patch.setattr("libs.controller.routing.fleet.Table", Planted)
         open_to_all([(0, "beat", 8_192, 0), (1, "beat", 4_096, 0)])
 
 

@@ -7,13 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller import candidates, policy
 from libs.controller.discovery import Loss, WorkerUnavailable
 from libs.controller.feedback import LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.fences import RouterFence
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import PolicyKnobs, RouterKnobs
-from libs.controller.prefix_holds import news
+from libs.controller.knobs import RouterKnobs
 from libs.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -31,7 +28,12 @@ from libs.controller.protocol import (
 from libs.controller.router import effects as fx
 from libs.controller.router import events as rx
 from libs.controller.router.state import Phase
-from libs.controller.routing.plan import Herd, Hold, ObstacleKind, Plan
+from libs.controller.routing import pick as policy
+from libs.controller.routing.bursts import updated_prefixes
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.plan import HeldPrefix, Hold, ObstacleKind, Plan
+from libs.controller.routing.planner import make_variant, plan_request
 from tests.libs.controller.cluster import request
 from tests.libs.controller.test_router import Driver, at
 from tests.libs.controller.world import MODEL, SALT, heartbeat, observe
@@ -63,7 +65,7 @@ def answered(d: Driver, name: str, accepted: bool = True, reason: DeclineReason 
 
 
 def test_beyond_the_bound_requests_are_held_until_the_worker_answers_and_then_planned_anew() -> None:
-    d = Driver(RouterKnobs(offers_unanswered=2))
+    d = Driver(RouterKnobs(max_inflight_offers=2))
     submitted(d, "r1", "r2", "r3", "r4")
     for name in ("r1", "r2", "r3", "r4"):
         planned(d, name, "a", "b")
@@ -79,7 +81,7 @@ def test_beyond_the_bound_requests_are_held_until_the_worker_answers_and_then_pl
 
 @pytest.mark.parametrize("how", ["declined", "timed out", "dropped", "lost", "cancelled", "told"])
 def test_however_an_offer_ends_its_window_opens(how: str) -> None:
-    d = Driver(RouterKnobs(offers_unanswered=1))
+    d = Driver(RouterKnobs(max_inflight_offers=1))
     submitted(d, "r1", "r2")
     planned(d, "r1", "a")
     planned(d, "r2", "a")
@@ -103,7 +105,7 @@ def test_however_an_offer_ends_its_window_opens(how: str) -> None:
 
 @pytest.mark.parametrize("how", ["cancelled", "deadline"])
 def test_who_ends_while_held_leaves_the_window_to_the_next(how: str) -> None:
-    d = Driver(RouterKnobs(offers_unanswered=1))
+    d = Driver(RouterKnobs(max_inflight_offers=1))
     submitted(d, "r1", "r2", "r3")
     for name in ("r1", "r2", "r3"):
         planned(d, name, "a")
@@ -154,7 +156,7 @@ def test_a_request_is_held_until_news_of_the_prefix_and_planned_with_its_seat() 
     d.now = 300.0
     d.feed(rx.PrefixesReported("a", 1, ("ab",)))
     again = d.all(fx.PlanRequested)[-2:]
-    assert [one.herd for one in again] == [Herd("ab", 2_048, 2, 1_700.0), Herd("ab", 2_048, 3, 1_700.0)]
+    assert [one.held for one in again] == [HeldPrefix("ab", 2_048, 2, 1_700.0), HeldPrefix("ab", 2_048, 3, 1_700.0)]
     assert not d.machine.awaited_prefixes and d.machine.held == 0
     planned(d, "r1", "c")
     d.reply()
@@ -208,7 +210,7 @@ def test_when_the_leading_request_ends_early_those_held_for_it_look_again(how: s
     kinds = [type(one) for one in d.log if isinstance(one, LoadReleased | fx.PlanRequested)]
     if how != "failed":
         assert kinds.index(LoadReleased) < len(kinds) - 1
-    assert d.last(fx.PlanRequested).herd is not None
+    assert d.last(fx.PlanRequested).held is not None
 
 
 @pytest.mark.parametrize("how", ["cancelled", "deadline"])
@@ -237,18 +239,18 @@ def test_what_a_heartbeat_tells_of_awaited_prefixes() -> None:
     def beat(*resident: Tier, gone: Tier | None = None, snapshot: bool = False) -> tuple[str, ...]:
         came = tuple(Resident("ab", 256, tier, MODEL.fingerprint) for tier in resident)
         went = (Gone("ab", gone),) if gone else ()
-        return news(heartbeat("a", resident=came, gone=went, snapshot=snapshot), ["ab"])
+        return updated_prefixes(heartbeat("a", resident=came, gone=went, snapshot=snapshot), ["ab"])
 
     assert beat() == beat(Tier.GPU) == beat(Tier.INFLIGHT) == beat(Tier.GPU, gone=Tier.INFLIGHT) == ()
     assert beat(Tier.INFLIGHT, snapshot=True) == ()
     assert beat(Tier.RAM) == beat(Tier.GPU, Tier.RAM) == beat(gone=Tier.INFLIGHT) == beat(snapshot=True) == ("ab",)
-    assert news(heartbeat("a"), ()) == ()
+    assert updated_prefixes(heartbeat("a"), ()) == ()
 
 
 # --- plans ---
 
 TIERS = tuple(TierCost(tier, 1.0, 20_000.0) for tier in (Tier.GPU, Tier.RAM, Tier.SSD, Tier.PEER))
-KNOBS = PolicyKnobs()
+KNOBS = RoutingKnobs()
 
 
 def asked(name: str, shared: int = 2_048, own: int = 40) -> GenerationRequest:
@@ -257,8 +259,8 @@ def asked(name: str, shared: int = 2_048, own: int = 40) -> GenerationRequest:
     return GenerationRequest(name, "m", tokens, len(tokens), 16, tenant_salt=SALT, deadline_ms=60_000)
 
 
-def plan(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0, herd: Herd | None = None) -> Plan:
-    return candidates.plan(wanted, [candidates.variant(MODEL, wanted)], fleet, now_ms, herd=herd)
+def plan(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0, held: HeldPrefix | None = None) -> Plan:
+    return plan_request(wanted, [make_variant(MODEL, wanted)], fleet, now_ms, held=held)
 
 
 def booked(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0) -> str:
@@ -267,7 +269,7 @@ def booked(fleet: Fleet, wanted: GenerationRequest, now_ms: float = 0.0) -> str:
     return best.worker
 
 
-def a_fleet(workers: int = 8, knobs: PolicyKnobs = KNOBS, **changes: object) -> Fleet:
+def a_fleet(workers: int = 8, knobs: RoutingKnobs = KNOBS, **changes: object) -> Fleet:
     beats = [heartbeat(f"w{i}", **{"tiers": TIERS, **changes}) for i in range(workers)]
     return observe(Fleet(knobs), *beats)
 
@@ -285,11 +287,11 @@ def test_two_routers_choose_the_same_workers_for_a_new_prefix_and_hold_the_rest(
 
 def test_a_hold_names_a_whole_chunk_even_if_the_leader_has_more_pages() -> None:
     wanted = asked("x", shared=2_100, own=1)
-    chain = candidates.variant(MODEL, wanted).chain
+    chain = make_variant(MODEL, wanted).chain
     resident = tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in chain.nodes)
     assert resident[-1].end == 2_096
     fleet = observe(a_fleet(), heartbeat("w0", tiers=TIERS, resident=resident))
-    hold = plan(fleet, wanted, herd=Herd(prefix=chain.head, tokens=2_048, seat=1, patience_ms=1_000.0)).hold
+    hold = plan(fleet, wanted, held=HeldPrefix(prefix=chain.head, tokens=2_048, seat=1, remaining_wait_ms=1_000.0)).hold
     assert hold is not None and (hold.prefix, hold.tokens) == (chain.head, 2_048)
 
 
@@ -308,7 +310,7 @@ def test_nobody_is_held_where_it_is_not_worth_it(why: str) -> None:
     tiers, now_ms, knobs = TIERS, 0.0, KNOBS
     match why:
         case "short":
-            knobs = replace(KNOBS, hold_least_ms=3_000.0)
+            knobs = replace(KNOBS, coalesce_min_prefill_ms=3_000.0)
         case "no peers":
             tiers = TIERS[:3]
         case "dear peers":
@@ -327,23 +329,23 @@ def test_nobody_is_held_where_it_is_not_worth_it(why: str) -> None:
     assert plan(fleet, asked("x3"), now_ms).hold is None
 
 
-def resident(fleet: Fleet, wanted: GenerationRequest, worker: str, *tiers: Tier) -> Herd:
+def resident(fleet: Fleet, wanted: GenerationRequest, worker: str, *tiers: Tier) -> HeldPrefix:
     """The worker has the whole of the shared part."""
-    chunks = candidates.variant(MODEL, wanted).chain.chunks[:8]
+    chunks = make_variant(MODEL, wanted).chain.chunks[:8]
     held = tuple(Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in tiers)
     observe(fleet, heartbeat(worker, tiers=TIERS, resident=held))
-    return Herd(chunks[-1].hash, chunks[-1].end, 0, 500.0)
+    return HeldPrefix(chunks[-1].hash, chunks[-1].end, 0, 500.0)
 
 
 def test_who_was_held_waits_for_the_copy_and_is_then_dealt_to_all() -> None:
     fleet, wanted = a_fleet(), asked("x3")
-    herd = resident(fleet, wanted, "w0", Tier.GPU)
-    held = plan(fleet, wanted, herd=herd)
+    held = resident(fleet, wanted, "w0", Tier.GPU)
+    held = plan(fleet, wanted, held=held)
     assert held.hold is not None and held.hold.wait_ms == KNOBS.hold_grace_ms
     assert plan(fleet, wanted).hold is None  # a stranger goes where it is
-    assert plan(fleet, wanted, herd=replace(herd, patience_ms=0.0)).ranked[0].candidate.worker == "w0"
+    assert plan(fleet, wanted, held=replace(held, remaining_wait_ms=0.0)).ranked[0].candidate.worker == "w0"
     resident(fleet, wanted, "w0", Tier.GPU, Tier.RAM)
-    plans = [plan(fleet, wanted, herd=replace(herd, seat=seat)) for seat in range(16)]
+    plans = [plan(fleet, wanted, held=replace(held, seat=seat)) for seat in range(16)]
     assert all(one.hold is None for one in plans)
     firsts = [one.ranked[0].candidate for one in plans]
     assert [sum(one.worker == f"w{i}" for one in firsts) for i in range(8)] == [2] * 8
@@ -351,21 +353,21 @@ def test_who_was_held_waits_for_the_copy_and_is_then_dealt_to_all() -> None:
 
 
 def test_a_lost_prefix_is_computed_by_one_whom_all_routers_choose() -> None:
-    herds = [Herd("ab" * 32, 2_048, seat, 100.0) for seat in range(8)]
-    chosen = {plan(a_fleet(), asked(f"x{herd.seat}"), herd=herd).ranked[0].candidate.worker for herd in herds}
+    herds = [HeldPrefix("ab" * 32, 2_048, seat, 100.0) for seat in range(8)]
+    chosen = {plan(a_fleet(), asked(f"x{held.seat}"), held=held).ranked[0].candidate.worker for held in herds}
     assert len(chosen) == 1
 
 
 # --- those who come when it is there already ---
 
 
-def busy(knobs: PolicyKnobs = KNOBS) -> tuple[Fleet, dict[str, str]]:
+def busy(knobs: RoutingKnobs = KNOBS) -> tuple[Fleet, dict[str, str]]:
     """Forty requests with a prefix that one worker has by now, in memory too."""
     fleet = a_fleet(knobs=knobs)
     first = asked("x0")
     leader = booked(fleet, first)
     fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
-    chunks = candidates.variant(MODEL, first).chain.chunks[:8]
+    chunks = make_variant(MODEL, first).chain.chunks[:8]
     tiers = (Tier.GPU, Tier.RAM)
     held = tuple(Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in tiers)
     observe(fleet, heartbeat(leader, tiers=TIERS, resident=held), now_ms=2_200.0)
@@ -414,7 +416,7 @@ def test_who_could_fetch_a_part_of_it_is_none_to_deal_to_yet() -> None:
     leader = booked(fleet, asked("x0"))
     fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
     (other,) = {"w0", "w1"} - {leader}
-    chunks = candidates.variant(MODEL, asked("x0")).chain.chunks[:1]
+    chunks = make_variant(MODEL, asked("x0")).chain.chunks[:1]
     part = tuple(Resident(chunk.hash, chunk.end, Tier.RAM, MODEL.fingerprint) for chunk in chunks)
     observe(fleet, heartbeat(other, tiers=TIERS[:3], resident=part), now_ms=700.0)
     chosen = []
@@ -437,7 +439,7 @@ def test_a_conversation_of_a_herd_that_goes_on_is_not_computed_once_more() -> No
         fleet.account(OfferAccepted(AssignmentId(f"x{i}", 1)), 800.0)
         computing |= {best.worker} if best.tier is Tier.NONE else set()
     assert len(computing) == KNOBS.prefix_copies
-    chunks = candidates.variant(MODEL, asked("y", own=300)).chain.chunks
+    chunks = make_variant(MODEL, asked("y", own=300)).chain.chunks
     for worker, count in zip(sorted(computing), (8, 9), strict=True):
         held = tuple(Resident(chunk.hash, chunk.end, Tier.GPU, MODEL.fingerprint) for chunk in chunks[:count])
         observe(fleet, heartbeat(worker, tiers=TIERS[:3], resident=held), now_ms=3_000.0)
@@ -450,7 +452,7 @@ def test_whom_they_are_dealt_to_is_recorded_with_what_is_kept(workers: int) -> N
     fleet = a_fleet(workers)
     leader = booked(fleet, asked("x0"))
     fleet.account(OfferAccepted(AssignmentId("x0", 1)), 1.0)
-    chunks = candidates.variant(MODEL, asked("x0")).chain.chunks[:8]
+    chunks = make_variant(MODEL, asked("x0")).chain.chunks[:8]
     held = tuple(
         Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint) for chunk in chunks for tier in (Tier.GPU, Tier.RAM)
     )
@@ -459,7 +461,7 @@ def test_whom_they_are_dealt_to_is_recorded_with_what_is_kept(workers: int) -> N
         found = plan(fleet, asked(f"x{i}"), 2_200.0)
         best = found.ranked[0].candidate
         fleet.account(LoadAssumed(AssignmentId(f"x{i}", 1), best), 2_200.0)
-        again = policy.rank(f"x{i}", found.ranked[::-1], (), KNOBS, found.draw)
+        again = policy.rank(f"x{i}", found.ranked[::-1], (), KNOBS, found.tiebreak)
         assert again[0].candidate == best
     most = max(fleet.herds.served(chunks[0].hash).values())
     assert most <= max(KNOBS.herd_least, 80 / min(workers, KNOBS.ranked) * 1.3)
@@ -475,19 +477,19 @@ def test_who_is_offered_elsewhere_counts_there_alone() -> None:
             fleet.account(LoadAssumed(AssignmentId(one.request_id, number), candidate), 100.0)
             fleet.account(LoadReleased(AssignmentId(one.request_id, number)), 100.0)
         last[ranked[0].candidate.worker] += 1
-    prefix = candidates.variant(MODEL, wanted[0]).chain.chunks[0].hash
+    prefix = make_variant(MODEL, wanted[0]).chain.chunks[0].hash
     assert +Counter(fleet.herds.served(prefix)) == last
 
 
 def test_nobody_is_dealt_when_the_herd_is_over() -> None:
     fleet, _ = busy()
     late = plan(fleet, asked("y"), KNOBS.herd_ms + 1.0)
-    assert late.draw.band_ms == 0.0
+    assert late.tiebreak.band_ms == 0.0
 
 
 def test_few_are_no_herd() -> None:
     fleet, chosen = busy(replace(KNOBS, herd_least=100))
-    assert plan(fleet, asked("y"), 2_200.0).draw.band_ms == 0.0
+    assert plan(fleet, asked("y"), 2_200.0).tiebreak.band_ms == 0.0
     at_first = [chosen[f"x{i}"] for i in range(1, KNOBS.herd_least)]
     assert len(set(at_first)) == 1  # by time alone
 
@@ -497,4 +499,4 @@ def test_a_worker_may_be_later_by_half_of_what_it_spares() -> None:
     found = plan(fleet, asked("y"), 2_200.0)
     best = min(found.ranked, key=lambda one: one.candidate.ttft_ms).candidate
     assert KNOBS.deal_gain == 2.0 < KNOBS.hold_gain
-    assert found.draw.band_ms == pytest.approx(best.cached_tokens * best.prefill_ms_per_token / 2)
+    assert found.tiebreak.band_ms == pytest.approx(best.cached_tokens * best.prefill_ms_per_token / 2)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from libs.controller import candidates
 from libs.controller.catalog_facts import ReplicaState
-from libs.controller.fleet import Fleet
 from libs.controller.protocol import Gone, Heartbeat, RankedCandidate, Resident, Tier, TierCost
-from libs.controller.residency import ResidencyIndex
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.planner import make_variant, plan_request
+from libs.controller.routing.prefix_index import PrefixIndex
 from tests.libs.controller.world import MODEL, a_request, heartbeat, nodes_of, observe
 
 NAMES = [group.name for group in MODEL.groups]
@@ -22,14 +22,14 @@ def plans(*beats: Heartbeat) -> dict[tuple[str, Tier], RankedCandidate]:
     """A request of four durable chunks."""
     request = a_request(1_100)
     nodes, _ = nodes_of(request, [set(NAMES)] * 4, [[] for _ in range(4)])
-    entry = candidates.variant(MODEL, request, nodes)
-    ranked = candidates.plan(request, [entry], observe(Fleet(), *beats), 0.0).ranked
+    entry = make_variant(MODEL, request, nodes)
+    ranked = plan_request(request, [entry], observe(Fleet(), *beats), 0.0).ranked
     return {(option.candidate.worker, option.candidate.tier): option for option in ranked}
 
 
 def in_memory(groups: tuple[str, ...] = ()) -> tuple[Resident, ...]:
     request = a_request(1_100)
-    chain = candidates.variant(MODEL, request).chain
+    chain = make_variant(MODEL, request).chain
     return tuple(Resident(node.hash, node.end, Tier.RAM, MODEL.fingerprint, groups=groups) for node in chain.chunks)
 
 
@@ -63,7 +63,7 @@ def test_only_the_groups_that_a_peer_holds_are_named() -> None:
 
 
 def test_the_index_follows_groups_as_they_come_and_go() -> None:
-    index = ResidencyIndex()
+    index = PrefixIndex()
 
     def beat(resident: tuple[Resident, ...] = (), gone: tuple[Gone, ...] = ()) -> None:
         index.apply(heartbeat("w", resident=resident, gone=gone), 0.0, reset=False)

@@ -10,26 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller import candidates
 from libs.controller.catalog_facts import Chunk, Node
-from libs.controller.corrections import Correction, Corrections, Said
 from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
-from libs.controller.facts import FactCache
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import FactKnobs, PolicyKnobs
-from libs.controller.policy import (
-    Draw,
-    Score,
-    band_ms,
-    order,
-    prefill_cost,
-    rank,
-    scored,
-    seated,
-    ttft_ms,
-    work_ms,
-)
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -46,8 +29,15 @@ from libs.controller.protocol import (
     Usage,
     pages_needed,
 )
-from libs.controller.residency import ResidencyIndex
-from libs.controller.table import FIRST
+from libs.controller.routing.corrections import Correction, Corrections, Said
+from libs.controller.routing.fact_cache import FactCache
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import FactKnobs, RoutingKnobs
+from libs.controller.routing.pick import Score, band_ms, order, prefill_cost, rank, scored, seated, ttft_ms, work_ms
+from libs.controller.routing.plan import TieBreak
+from libs.controller.routing.planner import plan_request
+from libs.controller.routing.prefix_index import PrefixIndex
+from libs.controller.routing.table import FIRST
 from tests.libs.controller.world import MODEL, heartbeat, observe, random_world
 
 
@@ -82,7 +72,7 @@ def test_a_persistent_error_is_learned_bounded_and_not_in_overload() -> None:
     assert corrections.of("w").queue == 1.0  # its load hid the wait
     for _ in range(60):
         corrections.learn(scored(candidate(**TERMS), corrections.of("w")), Timings(30, 55, 2_000, 7), Said(2.0, 7.0))
-    assert corrections.of("w").prefill == PolicyKnobs().correction_high
+    assert corrections.of("w").prefill == RoutingKnobs().correction_high
     frozen = corrections.of("w").prefill
     corrections.learn(candidate(**{**TERMS, "queue_ms": 6_000.0}), Timings(30, 55, 1, 7), Said(2.0, 7.0))
     assert corrections.of("w").prefill == frozen
@@ -155,13 +145,13 @@ def test_the_queue_in_a_reply_contains_what_was_accepted_before_it_and_not_itsel
     one = candidate(**TERMS)
     for assignment in (A, B):
         fleet.account(LoadAssumed(assignment, one), 0)
-    fleet.replied("w", OfferReply(A, 1, True), 1)
+    fleet.observe_reply("w", OfferReply(A, 1, True), 1)
     fleet.account(OfferAccepted(A), 1)
     assert fleet.view("w").queue_ms(1) == 50  # type: ignore[union-attr]
-    fleet.replied("w", OfferReply(B, 1, True, load=Load(25.0)), 2)
+    fleet.observe_reply("w", OfferReply(B, 1, True, load=Load(25.0)), 2)
     fleet.account(OfferAccepted(B), 2)
     assert fleet.view("w").queue_ms(2) == 25 + 25  # type: ignore[union-attr]
-    fleet.replied("w", OfferReply(AssignmentId("t", 1), 1, False, load=Load(50.0)), 3)
+    fleet.observe_reply("w", OfferReply(AssignmentId("t", 1), 1, False, load=Load(50.0)), 3)
     assert fleet.view("w").queue_ms(3) == 50  # type: ignore[union-attr]
 
 
@@ -190,7 +180,7 @@ def test_the_way_does_not_stretch_a_prefill_beside_decoding_lanes() -> None:
     before = fleet.table().per_token(256)[0]
     one = replace(candidate(**TERMS), fingerprint=MODEL.fingerprint)
     for _ in range(200):
-        fleet.account(AttemptMeasured(one, Usage(), Timings(first_token_ms=27.0), way_ms=7.0), 1)
+        fleet.account(AttemptMeasured(one, Usage(), Timings(first_token_ms=27.0), rtt_ms=7.0), 1)
     assert fleet.table().columns[0][FIRST] > 26, "it does count to the first token"
     assert fleet.table().per_token(256)[0] == before
 
@@ -200,20 +190,20 @@ def test_a_prefix_that_proved_gone_is_forgotten_of_the_process_that_said_so(tier
     held = Resident("ab" * 32, 256, tier, "f", 500.0 if tier is Tier.INFLIGHT else 0.0)
     fleet = observe(Fleet(), heartbeat("w", epoch=2, resident=(held,)))
     counted = replace(candidate(**TERMS), tier=tier, prefix_hash=held.hash)
-    fleet.missed(replace(counted, epoch=1))
-    fleet.missed(replace(counted, worker="nobody", epoch=2))
+    fleet.invalidate_prefix(replace(counted, epoch=1))
+    fleet.invalidate_prefix(replace(counted, worker="nobody", epoch=2))
     assert tier in fleet.index.holders(held.hash)["w"], "another process than the one that holds it"
-    fleet.missed(replace(counted, epoch=2))
+    fleet.invalidate_prefix(replace(counted, epoch=2))
     assert fleet.index.holders(held.hash) == {}
 
 
 def test_a_reply_brings_fresh_counts_and_a_new_process_starts_anew() -> None:
     fleet = observe(Fleet(), heartbeat("w"))
     fleet.account(LoadAssumed(A, candidate(**{**TERMS, "needed_pages": 9})), 0)
-    fleet.replied("w", OfferReply(A, 1, True, load=Load(5.0, pages=Pages(10, 1))), 1)
+    fleet.observe_reply("w", OfferReply(A, 1, True, load=Load(5.0, pages=Pages(10, 1))), 1)
     view = fleet.view("w")
     assert view is not None and view.load.pages.free == 1 and view.booked_pages == 0 and view.queue_ms(1) == 30
-    fleet.replied("w", OfferReply(A, 9, True, load=Load(99.0)), 1)
+    fleet.observe_reply("w", OfferReply(A, 9, True, load=Load(99.0)), 1)
     assert fleet.view("w").load.queue_ms == 5.0  # type: ignore[union-attr]
     fleet.account(AttemptMeasured(candidate(**TERMS), Usage(), Timings(prefill_ms=40)), 1)
     assert fleet.corrections.of("w").prefill > 1
@@ -231,7 +221,7 @@ def residents(*names: str, tier: Tier = Tier.GPU) -> tuple[Resident, ...]:
 
 
 def test_residency_follows_changes_and_snapshots() -> None:
-    index = ResidencyIndex()
+    index = PrefixIndex()
     index.apply(heartbeat("a", resident=residents("x", "y")), 0, reset=True)
     index.apply(heartbeat("b", resident=residents("x", tier=Tier.RAM)), 0, reset=True)
     assert set(index.holders("x")) == {"a", "b"}
@@ -249,7 +239,7 @@ def test_residency_follows_changes_and_snapshots() -> None:
 
 
 def test_inflight_becomes_resident() -> None:
-    index = ResidencyIndex()
+    index = PrefixIndex()
     coming = replace(residents("x", tier=Tier.INFLIGHT)[0], arrival_ms=40.0)
     index.apply(heartbeat("a", resident=(coming,)), 100, reset=True)
     assert index.holders("x")["a"] == {Tier.INFLIGHT: 140.0}
@@ -281,7 +271,7 @@ def test_a_plan_keeps_the_queue_as_the_worker_counts_it() -> None:
         for _ in range(400):  # every worker's queue is seven tenths of what it says
             said = scored(candidate(beat.worker, queue_ms=1_000.0), world.fleet.corrections.of(beat.worker))
             world.fleet.corrections.learn(said, Timings(700, 0, 0, 0), Said(1.0, 1.0))
-    plan = candidates.plan(world.request, (world.variant,), world.fleet, 0.0)
+    plan = plan_request(world.request, (world.variant,), world.fleet, 0.0)
     assert plan.ranked
     for option in plan.ranked:
         view = world.fleet.view(option.candidate.worker)
@@ -294,12 +284,12 @@ def test_who_is_dealt_goes_in_turn_to_those_who_need_not_compute_it() -> None:
         return RankedCandidate(Candidate(worker, 1, "f", Tier.PEER, cached, ttft_ms=ttft))
 
     some = [option("a", 10.0, 512), option("b", 60.0, 512), option("c", 30.0, 256), option("d", 900.0, 512)]
-    draws = [rank("r", some, (), draw=Draw("prefix", seat, 100.0, 512)) for seat in range(4)]
+    draws = [rank("r", some, (), draw=TieBreak("prefix", seat, 100.0, 512)) for seat in range(4)]
     firsts = [one[0].candidate.worker for one in draws]
     assert set(firsts) == {"a", "b"} and firsts[0] == firsts[2] != firsts[1] == firsts[3]
     for one in draws:
         assert [option.candidate.worker for option in one[2:]] == ["c", "d"]
-    shunned = rank("r", some, ("a",), draw=Draw("prefix", 0, 100.0, 512))
+    shunned = rank("r", some, ("a",), draw=TieBreak("prefix", 0, 100.0, 512))
     assert [option.candidate.worker for option in shunned] == ["b", "c", "d", "a"]
 
 
@@ -323,8 +313,8 @@ SCORES = st.tuples(
 def test_of_near_ties_the_worker_that_was_given_the_fewest_comes_first(
     scores: list[Score], served: dict[str, int], band: float, tokens: int, rng: random.Random
 ) -> None:
-    knobs, shuffled = PolicyKnobs(), rng.sample(scores, len(scores))
-    draw = seated(scores, knobs, Draw("prefix", 0, band, tokens), served)
+    knobs, shuffled = RoutingKnobs(), rng.sample(scores, len(scores))
+    draw = seated(scores, knobs, TieBreak("prefix", 0, band, tokens), served)
     ordered = [scores[index] for index in order("r", scores, knobs, draw)]
     assert seated(shuffled, knobs, replace(draw, seat=0), served) == draw
     assert [shuffled[index] for index in order("r", shuffled, knobs, draw)] == ordered

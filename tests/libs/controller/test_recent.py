@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.recent import Recent
+from libs.controller.routing.recent import Recent
 
 VALUES = st.sampled_from([-3.0, 0.0, 0.5, 7.0]) | st.floats(-50, 50)
 WEIGHTS = st.sampled_from([0.25, 1.0]) | st.floats(0.01, 10)

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller import table
 from libs.controller.catalog_facts import LayerGroup
 from libs.controller.protocol import Tier
-from libs.controller.residency import ResidencyIndex
-from libs.controller.restores import Best, Read, Reader, Restores
-from libs.controller.sources import Held, Link, Sources
+from libs.controller.routing import table
+from libs.controller.routing.prefix_index import PrefixIndex
+from libs.controller.routing.restores import Best, Read, Reader, Restores
+from libs.controller.routing.sources import Held, Link, Sources
 from tests.libs.controller.world import FULL, WINDOW
 
 OTHER = LayerGroup("other", (4,), 0, 2, 64, "float32")
@@ -41,7 +41,7 @@ def a_chain(draw: random.Random, groups: tuple[LayerGroup, ...]) -> Sources:
             at = end
             if len(links) == nodes:
                 break
-    index = ResidencyIndex()
+    index = PrefixIndex()
     index.names = [f"w{slot}" for slot in range(SLOTS)]
     return Sources(links, groups, index)
 

@@ -404,7 +404,7 @@ def test_never_feasible_fails_at_once_and_the_rest_waits(kind: ObstacleKind, cod
 
 
 def test_the_queue_is_bounded_in_all_and_by_tenant() -> None:
-    d = Driver(RouterKnobs(queue=3, queue_per_tenant=2))
+    d = Driver(RouterKnobs(max_queue_size=3, max_queue_size_per_tenant=2))
     for number, tenant in enumerate("aaabb"):
         d.submit(request(f"r{number}", tenant=tenant), origin=number)
         d.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")

@@ -6,11 +6,8 @@ import random
 from dataclasses import dataclass
 
 from libs.continuation import chain as chains
-from libs.controller.candidates import Variant, variant
 from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
 from libs.controller.discovery import HeartbeatAccepted
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import (
     DecodeCost,
     GenerationRequest,
@@ -22,6 +19,9 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.planner import Variant, make_variant
 
 FULL = LayerGroup("full-kv1-d64-float32", (1, 3), 0, 1, 64, "float32")
 WINDOW = LayerGroup("w300-kv1-d64-float32", (0, 2), 300, 1, 64, "float32")
@@ -97,7 +97,7 @@ def with_fixed(fleet: Fleet, rng: random.Random) -> None:
     fixed_ms(fleet, {tier: rng.choice([0.0, rng.uniform(-25, 25)]) for tier in Tier})
 
 
-def random_world(seed: int, knobs: PolicyKnobs | None = None) -> World:
+def random_world(seed: int, knobs: RoutingKnobs | None = None) -> World:
     rng = random.Random(seed)
     request = a_request(rng.randint(20, 1_600), rng.randint(1, 64))
     names = [group.name for group in MODEL.groups]
@@ -150,4 +150,4 @@ def random_world(seed: int, knobs: PolicyKnobs | None = None) -> World:
         )
     observe(fleet, *heartbeats)
     with_fixed(fleet, rng)
-    return World(request, variant(MODEL, request, nodes, tail), fleet, heartbeats, resident)
+    return World(request, make_variant(MODEL, request, nodes, tail), fleet, heartbeats, resident)

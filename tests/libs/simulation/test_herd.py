@@ -8,9 +8,10 @@ from dataclasses import replace
 import pytest
 
 from cli.sim.files import scenarios
-from libs.controller import candidates, holding
-from libs.controller.policy import BY_REQUEST
 from libs.controller.router.events import HoldExpired, PrefixesReported
+from libs.controller.routing import holding
+from libs.controller.routing import planner as candidates
+from libs.controller.routing.plan import DEFAULT_TIEBREAK
 from libs.simulation.figures import Figure, figures, unmet
 from libs.simulation.schedule import Ask, Do, Fault, Schedule, Settings, WorkerSpec
 from libs.simulation.strict import parse
@@ -42,7 +43,7 @@ def copies(schedule: Schedule, _: pytest.MonkeyPatch) -> Schedule:
 
 def strangers(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
     """Routers that do not agree on who computes it."""
-    monkeypatch.setattr(candidates._Planning, "_drawn", lambda *_: BY_REQUEST)
+    monkeypatch.setattr(candidates._Planning, "_drawn", lambda *_: DEFAULT_TIEBREAK)
     return schedule
 
 
@@ -54,7 +55,7 @@ def undealt(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
 
 def deaf(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
     """Nobody is told that it is there."""
-    monkeypatch.setattr("libs.simulation.router_node.news", lambda *_: ())
+    monkeypatch.setattr("libs.simulation.router_node.updated_prefixes", lambda *_: ())
     return schedule
 
 

@@ -195,7 +195,7 @@ class Harness:
             == 0
         )
         for view in router.monitor.fleet.views().values():
-            assert not [one for one in view.bookings.values() if one.accepted_ms is None]
+            assert not [one for one in view.assumed_loads.values() if one.accepted_ms is None]
 
 
 async def leave(service: Service, drain: bool = True) -> None:

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller import candidates
 from libs.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
 from libs.controller.router.effects import AttemptRecord, Decision, Outcome
+from libs.controller.routing.planner import plan_request
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from services.router.clock import now_ms
@@ -190,7 +190,7 @@ async def test_none_is_appended_where_none_is_wanted() -> None:
 def test_a_plan_of_any_world_is_recorded_whole(seed: int) -> None:
     world = random_world(seed)
     wanted = world.request
-    plan = candidates.plan(wanted, (world.variant,), world.fleet, 0.0)
+    plan = plan_request(wanted, (world.variant,), world.fleet, 0.0)
     if not plan.ranked:
         return
     attempt = AttemptRecord(

@@ -35,6 +35,6 @@ async def test_tenants_that_wait_are_served_by_their_weights(weights: tuple[str,
 
 
 async def test_the_policy_has_its_settings() -> None:
-    async with running(prefix_copies=3, hold_least_ms=7) as harness:
+    async with running(prefix_copies=3, coalesce_min_prefill_ms=7) as harness:
         knobs = harness.router.monitor.fleet.knobs
-    assert (knobs.prefix_copies, knobs.hold_least_ms) == (3, 7)
+    assert (knobs.prefix_copies, knobs.coalesce_min_prefill_ms) == (3, 7)

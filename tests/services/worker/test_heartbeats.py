@@ -10,7 +10,7 @@ import pytest
 from libs.continuation.chain import plan, root
 from libs.controller.discovery import HeartbeatAccepted, Registry
 from libs.controller.protocol import Tier
-from libs.controller.residency import ResidencyIndex
+from libs.controller.routing.prefix_index import PrefixIndex
 from tests.services.worker.harness import EPOCH, SALT, routing, running, until
 
 PROMPT = tuple(range(600))
@@ -65,8 +65,8 @@ async def test_residency_travels_as_changes_that_a_router_can_follow() -> None:
         assert held(followed, names)
 
 
-def follow(beats) -> ResidencyIndex:  # type: ignore[no-untyped-def]
-    index, registry = ResidencyIndex(), Registry()
+def follow(beats) -> PrefixIndex:  # type: ignore[no-untyped-def]
+    index, registry = PrefixIndex(), Registry()
     registry.tunnel_opened(1, "w", 0.0)
     for beat in beats:
         observed = [
@@ -78,7 +78,7 @@ def follow(beats) -> ResidencyIndex:  # type: ignore[no-untyped-def]
     return index
 
 
-def held(index: ResidencyIndex, names: Collection[str]) -> dict[str, set[Tier]]:
+def held(index: PrefixIndex, names: Collection[str]) -> dict[str, set[Tier]]:
     """Of these boundaries. Nothing else is in the index."""
     found = {name: set(index.holders(name)["w"]) for name in names if "w" in index.holders(name)}
     assert index.count("w") == len(found)

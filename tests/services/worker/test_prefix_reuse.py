@@ -9,10 +9,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from libs.continuation.chain import node_hash, root
-from libs.controller.candidates import plan, variant
-from libs.controller.coverage import covered
-from libs.controller.fleet import Fleet
 from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
+from libs.controller.routing.coverage import covered
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.planner import make_variant, plan_request
 from libs.paging import residency
 from libs.paging.admission import Wanted
 from libs.paging.pool import PagePool
@@ -59,7 +59,7 @@ class Worker:
 
     def routed(self, prompt: tuple[int, ...], salt: str = SALT) -> Candidate:
         request = replace(a_request(len(prompt), name=f"r{len(prompt)}"), tokens=prompt, tenant_salt=salt)
-        return plan(request, [variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
+        return plan_request(request, [make_variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
 
 
 def ids(count: int, first: int = 0) -> tuple[int, ...]:
@@ -127,9 +127,9 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     worker, request = Worker(), a_request(208)
     worker.generate(ids(20) + ids(100, 5_000))
-    assert not covered(request, variant(MODEL, request), worker.fleet(), 0.0)
+    assert not covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
-    assert covered(request, variant(MODEL, request), worker.fleet(), 0.0)
+    assert covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
 
 
 async def test_every_result_names_a_heartbeat_that_has_advertised_its_pages() -> None:

@@ -9,7 +9,7 @@ from libs.chunks.tiers.ram import RamTier
 from libs.continuation.errors import ContentMismatchError
 from libs.continuation.layout import LayerGroup, Layout
 from libs.controller.protocol import Gone, Heartbeat, Resident, Tier
-from libs.controller.residency import ResidencyIndex
+from libs.controller.routing.prefix_index import PrefixIndex
 from services.worker.kv_transfer.restore import memory_journal
 from services.worker.kv_transfer.restore.memory_journal import MemoryJournal
 from tests.libs.chunks.samples import sample
@@ -29,7 +29,7 @@ def filled(cap: int = 1 << 20) -> tuple[RamTier, MemoryJournal]:
     return memory, journal
 
 
-def told(index: ResidencyIndex, journal: MemoryJournal, version: int | None) -> int:
+def told(index: PrefixIndex, journal: MemoryJournal, version: int | None) -> int:
     """As a heartbeat carries it to a router."""
     changes = journal.since(version)
     beat = Heartbeat(
@@ -44,7 +44,7 @@ def told(index: ResidencyIndex, journal: MemoryJournal, version: int | None) -> 
     return changes.version
 
 
-def agrees(index: ResidencyIndex, memory: RamTier) -> bool:
+def agrees(index: PrefixIndex, memory: RamTier) -> bool:
     here = {(key.hash, key.group) for key in memory.objects()}
     return all(
         index.in_memory("w", pair[0].key.hash, name) is ((pair[0].key.hash, name) in here)
@@ -63,7 +63,7 @@ def agrees(index: ResidencyIndex, memory: RamTier) -> bool:
 )
 def test_a_router_that_follows_knows_exactly_what_is_there(steps, cap) -> None:
     memory, journal = filled(cap)
-    index, version = ResidencyIndex(), None
+    index, version = PrefixIndex(), None
     for what, chunk, group in steps:
         encoded = MADE[chunk][group]
         if what == "put" and encoded.size <= cap:

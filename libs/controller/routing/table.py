@@ -14,10 +14,10 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from libs.controller.corrections import Correction
-from libs.controller.knobs import PolicyKnobs
-from libs.controller.policy import decode_cost, name_hash, prefill_cost
 from libs.controller.protocol import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost
+from libs.controller.routing.corrections import Correction
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.pick import decode_cost, name_hash, prefill_cost
 
 Floats = npt.NDArray[np.float64]
 Flags = npt.NDArray[np.bool_]
@@ -65,7 +65,7 @@ class View(Protocol):
     @property
     def decode(self) -> tuple[DecodeCost, ...]: ...
     @property
-    def way_ms(self) -> float: ...
+    def rtt_ms(self) -> float: ...
     @property
     def lanes(self) -> int: ...
     @property
@@ -83,7 +83,7 @@ class Table:
     places in SOURCES; `peered`: workers that have a way to peers.
     """
 
-    def __init__(self, knobs: PolicyKnobs) -> None:
+    def __init__(self, knobs: RoutingKnobs) -> None:
         self.knobs = knobs
         self.size = 0
         self.columns: list[list[float]] = []
@@ -157,7 +157,7 @@ class Table:
         costs, order = costs_of(view.costs, heartbeat.bytes_per_token, correction.restore, knobs)
         values = [
             view.idle_at_ms,
-            decode_cost(view.decode, lanes + 1, knobs) * correction.first + view.way_ms,
+            decode_cost(view.decode, lanes + 1, knobs) * correction.first + view.rtt_ms,
             correction.queue,
             correction.restore,
             free,
@@ -237,7 +237,7 @@ class Table:
 
 
 def costs_of(
-    costs: Mapping[Tier, TierCost], bytes_per_token: int, ratio: float, knobs: PolicyKnobs
+    costs: Mapping[Tier, TierCost], bytes_per_token: int, ratio: float, knobs: RoutingKnobs
 ) -> tuple[Sequence[float], tuple[int, ...]]:
     """Latency, ms a byte, break-even and order of each tier; and the tiers with a way, as `Table.orders` has them.
     Order: cheapest first by the worker's own measurements of one chunk's bytes; peers only where it reports what they

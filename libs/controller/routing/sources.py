@@ -16,7 +16,7 @@ from itertools import pairwise
 
 from libs.continuation import chain as chains
 from libs.controller.catalog_facts import LayerGroup, Node, ReplicaState
-from libs.controller.residency import NOBODY, Holders, ResidencyIndex, key_of
+from libs.controller.routing.prefix_index import NOBODY, Holders, PrefixIndex, key_of
 
 _DTYPE_BYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
 _KEPT = 1 << 16  # nodes whose places are kept
@@ -163,7 +163,7 @@ class Run:
 class Sources:
     """See the module. `runs`: the whole chain, in order; by node: `ends`, and `holders` in workers' memory."""
 
-    def __init__(self, links: Sequence[Link], groups: Sequence[LayerGroup], index: ResidencyIndex) -> None:
+    def __init__(self, links: Sequence[Link], groups: Sequence[LayerGroup], index: PrefixIndex) -> None:
         self.groups = groups
         self.ends = [link.end for link in links]
         self.runs: list[Run] = []

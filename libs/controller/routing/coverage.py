@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from libs.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS, Chain, node_hash
-from libs.controller.candidates import Variant
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import FACT_KNOBS, FactKnobs, PolicyKnobs
-from libs.controller.policy import rank
 from libs.controller.protocol import GenerationRequest, Tier
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import FACT_KNOBS, FactKnobs, RoutingKnobs
+from libs.controller.routing.pick import rank
 from libs.controller.routing.plan import Plan
+from libs.controller.routing.planner import Variant
 
 
 def covered(
@@ -47,14 +47,14 @@ def _ends(request: GenerationRequest, chain: Chain, tail_ends: Collection[int], 
         yield chain.head
 
 
-def from_residency(request: GenerationRequest, plan: Plan, avoid: Sequence[str], knobs: PolicyKnobs) -> Plan | None:
+def from_residency(request: GenerationRequest, plan: Plan, avoid: Sequence[str], knobs: RoutingKnobs) -> Plan | None:
     """A covered request's plan cut down to what is resident; None where that would change its choice."""
     resident = [option for option in plan.ranked if option.candidate.tier is Tier.GPU]
     # Ranked among themselves: without the others the band of near ties may reach farther.
-    ranked = rank(request.request_id, resident, avoid, knobs, plan.draw)
+    ranked = rank(request.request_id, resident, avoid, knobs, plan.tiebreak)
     if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0]:
         return None
-    return Plan(ranked, plan.pruned, partial=True, draw=plan.draw)
+    return Plan(ranked, plan.pruned, partial=True, tiebreak=plan.tiebreak)
 
 
 def _may_begin(fleet: Fleet, worker: str, now_ms: float, knobs: FactKnobs) -> bool:

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from libs.controller import table
-from libs.controller.policy import predicted_ms
-from libs.controller.sources import Sources, first_needed
+from libs.controller.routing import table
+from libs.controller.routing.pick import predicted_ms
+from libs.controller.routing.sources import Sources, first_needed
 
 _TIERS = len(table.SOURCES)
 _GPU = _TIERS  # the place of staging in a table's tiers

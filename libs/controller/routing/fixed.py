@@ -33,10 +33,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from statistics import median
 
-from libs.controller.corrections import believed
-from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
 from libs.controller.protocol import Candidate, Tier, Timings
-from libs.controller.recent import Recent
+from libs.controller.routing.corrections import believed
+from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from libs.controller.routing.recent import Recent
 
 NOTHING = (0.0,) * len(Tier)
 _LEAST_MS = 0.1
@@ -52,7 +52,7 @@ class Beyond:
 
     fixed_ms: float = 0.0
     handoff_ms: float = 0.0
-    way_ms: float = 0.0
+    rtt_ms: float = 0.0
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class _Model:
 class FixedCosts:
     """By model. One that was never measured takes nothing."""
 
-    def __init__(self, knobs: PolicyKnobs = POLICY_KNOBS) -> None:
+    def __init__(self, knobs: RoutingKnobs = ROUTING_KNOBS) -> None:
         self.knobs = knobs
         self._models: dict[str, _Model] = {}
 
@@ -80,7 +80,7 @@ class FixedCosts:
         model = self._models.get(fingerprint)
         return NOTHING if model is None else model.of
 
-    def way_ms(self, fingerprint: str, worker: str) -> float:
+    def rtt_ms(self, fingerprint: str, worker: str) -> float:
         """To the worker and back, as far as believed."""
         model = self._models.get(fingerprint)
         own = None if model is None else model.ways.get(worker)
@@ -89,15 +89,15 @@ class FixedCosts:
         level, noise = self._level(model, worker, own)
         return believed(level, model.usual_way_ms, self.knobs.correction_doubt * noise)
 
-    def predicted(self, candidate: Candidate, way_ms: float) -> Beyond:
-        """What a candidate that is offered now has of it, whose worker's way was believed to be `way_ms`."""
+    def predicted(self, candidate: Candidate, rtt_ms: float) -> Beyond:
+        """What a candidate that is offered now has of it, whose worker's way was believed to be `rtt_ms`."""
         model = self._models.get(candidate.fingerprint)
         if model is None:
-            return Beyond(way_ms=way_ms)
+            return Beyond(rtt_ms=rtt_ms)
         fixed_ms = part_of(candidate.first_token_ms, model.of[candidate.tier])
-        return Beyond(fixed_ms, model.handoff_ms, way_ms)
+        return Beyond(fixed_ms, model.handoff_ms, rtt_ms)
 
-    def learn(self, candidate: Candidate, timings: Timings, way_ms: float, beyond: Beyond) -> None:
+    def learn(self, candidate: Candidate, timings: Timings, rtt_ms: float, beyond: Beyond) -> None:
         """One completed attempt, predicted with `beyond`. Its first token was measured with the way."""
         knobs = self.knobs
         if candidate.queue_ms > knobs.overload_queue_ms or timings.first_token_ms <= 0:
@@ -106,8 +106,8 @@ class FixedCosts:
         if model is None:
             model = self._models[candidate.fingerprint] = self._new()
         ways = model.ways.get(candidate.worker)
-        if candidate.queue_ms <= 0 or not ways or way_ms <= self._level(model, candidate.worker, ways)[0]:
-            self._went(model, candidate.worker, way_ms)
+        if candidate.queue_ms <= 0 or not ways or rtt_ms <= self._level(model, candidate.worker, ways)[0]:
+            self._went(model, candidate.worker, rtt_ms)
         tier = candidate.tier
         measured = timings.prefill_ms + timings.first_token_ms
         own = candidate.compute_tokens * candidate.prefill_ms_per_token + candidate.first_token_ms - beyond.fixed_ms
@@ -152,13 +152,13 @@ class FixedCosts:
             known = model.levels[worker] = (level, _MEDIAN * (scatter + level / len(ways)) / math.sqrt(len(ways)))
         return known
 
-    def _went(self, model: _Model, worker: str, way_ms: float) -> None:
+    def _went(self, model: _Model, worker: str, rtt_ms: float) -> None:
         model.levels.pop(worker, None)
         for ways, most in (
             (model.ways.setdefault(worker, deque()), self.knobs.way_window),
             (model.all_ways, 4 * self.knobs.way_window),
         ):
-            ways.append(way_ms)
+            ways.append(rtt_ms)
             if len(ways) > most:
                 ways.popleft()
         model.usual_way_ms = median(model.all_ways)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from libs.controller.catalog_facts import Node
-from libs.controller.knobs import FACT_KNOBS, FactKnobs
+from libs.controller.routing.knobs import FACT_KNOBS, FactKnobs
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,13 +13,13 @@ from typing import Generic, NamedTuple, TypeVar
 import numpy as np
 
 from libs.continuation import chain as chains
-from libs.controller import policy
-from libs.controller import table as rows
-from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import GenerationRequest
-from libs.controller.residency import NOBODY, Holders, ResidencyIndex, bits, key_of
-from libs.controller.sources import Shared, Sources
-from libs.controller.table import Flags, Floats, Hashes, Ints, Table
+from libs.controller.routing import pick as policy
+from libs.controller.routing import table as rows
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.prefix_index import NOBODY, Holders, PrefixIndex, bits, key_of
+from libs.controller.routing.sources import Shared, Sources
+from libs.controller.routing.table import Flags, Floats, Hashes, Ints, Table
 
 _COMING = 4  # boundaries of running prefills that are tried at one worker, the longest
 _UNBOUNDED = 12  # workers that are quicker scored than bounded
@@ -58,8 +58,8 @@ class Prefixes:
         keys: Sequence[int],
         holders: Sequence[Holders],
         sources: Sources,
-        index: ResidencyIndex,
-        knobs: PolicyKnobs,
+        index: PrefixIndex,
+        knobs: RoutingKnobs,
     ) -> None:
         """One pass over the chain, from the longest boundary down. `keys`, `holders`: of its chunks."""
         self._find_lower(sources)
@@ -84,7 +84,7 @@ class Prefixes:
                 seen |= fresh
 
     def _find_resident(
-        self, chain: chains.Chain, keys: Sequence[int], holders: Sequence[Holders], index: ResidencyIndex
+        self, chain: chains.Chain, keys: Sequence[int], holders: Sequence[Holders], index: PrefixIndex
     ) -> list[tuple[str, int]]:
         """Returns the chunks where somebody's run ends."""
         runs: list[tuple[str, int]] = []
@@ -109,7 +109,7 @@ class Prefixes:
         return runs
 
     def _find_tails(
-        self, request: GenerationRequest, chain: chains.Chain, runs: list[tuple[str, int]], index: ResidencyIndex
+        self, request: GenerationRequest, chain: chains.Chain, runs: list[tuple[str, int]], index: PrefixIndex
     ) -> None:
         """A resident prefix may end inside the next chunk."""
         seen = 0  # longest first, so each worker is visited once however many pages it shares
@@ -170,7 +170,7 @@ def considered(
     request: GenerationRequest,
     wanted: int,
     now_ms: float,
-    knobs: PolicyKnobs,
+    knobs: RoutingKnobs,
     drawn_by: str,
 ) -> Verdict[list[tuple[float, int]]]:
     """The slots worth scoring exactly, with their bounds, ascending: the best of those that hold something, and of the
@@ -226,7 +226,7 @@ def _bounds(own: Ints, table: Table, shared: Shared | None, length: int, now_ms:
     return np.where(may, bound + np.minimum(0.0, values[rows.LATENCY + _GPU] + np.minimum(whole, part)), bound)
 
 
-def _least(bounds: Floats, names: Hashes, drawn_by: str, most: int, knobs: PolicyKnobs) -> Ints:
+def _least(bounds: Floats, names: Hashes, drawn_by: str, most: int, knobs: RoutingKnobs) -> Ints:
     """The slots of the `most` least, of which there are more; where more are within the band of the least, those the
     near-tie draw prefers. Who is not asked for is infinitely far.
     """

@@ -26,8 +26,8 @@ import math
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
-from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
 from libs.controller.protocol import Candidate, Tier, Timings
+from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 
 
 @dataclass(slots=True)
@@ -103,7 +103,7 @@ class _Known:
 class Corrections:
     """By worker; an unknown one is taken at its word."""
 
-    def __init__(self, knobs: PolicyKnobs = POLICY_KNOBS) -> None:
+    def __init__(self, knobs: RoutingKnobs = ROUTING_KNOBS) -> None:
         self.knobs = knobs
         self.changed: set[str] = set()  # workers whose ratios are not what they were when this was last emptied
         self._known: dict[str, _Known] = {}

@@ -8,20 +8,21 @@ itself has measured, and what it measures wrong persistently is corrected (`corr
 Candidates within 1 % or 2 ms of the best are ordered by the length of their worker's resident prefix, then by
 rendezvous hash of (request id, worker): deterministic and replayable, and two routers with one snapshot do not herd.
 Who would compute a long prefix that nobody has draws by the prefix instead, so that routers that do not talk choose one
-worker for it; who was held for such a prefix is dealt a seat (`Draw`, and see `holding`).
+worker for it; who was held for such a prefix is dealt a seat (`TieBreak`, and see `holding`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 
 from blake3 import blake3
 
-from libs.controller.corrections import Correction
-from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
 from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, RankedCandidate, Tier
+from libs.controller.routing.corrections import Correction
+from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from libs.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
 
 _WORD = 2**64 - 1
 MIX_ADD, MIX_FIRST, MIX_SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
@@ -87,24 +88,8 @@ Score = tuple[bool, float, str, int, int, str]
 """What a candidate is ranked by: to be avoided, ttft_ms, worker, tier, cached tokens, fingerprint."""
 
 
-@dataclass(frozen=True, slots=True)
-class Draw:
-    """How near ties are drawn. `name`: hashed with each worker, "" = the request's id; `seat`: the workers' order is
-    turned by so many places; `band_ms`: how far beyond the best near ties reach at least, of those that begin behind
-    `tokens` or more.
-    """
-
-    name: str = ""
-    seat: int = 0
-    band_ms: float = 0.0
-    tokens: int = 0
-
-
-BY_REQUEST = Draw()
-
-
 def order(
-    request_id: str, scores: Sequence[Score], knobs: PolicyKnobs = POLICY_KNOBS, draw: Draw = BY_REQUEST
+    request_id: str, scores: Sequence[Score], knobs: RoutingKnobs = ROUTING_KNOBS, draw: TieBreak = DEFAULT_TIEBREAK
 ) -> list[int]:
     """Indices of the scores, best first. Total and deterministic, whatever the order of `scores`."""
     band, others = _parted(request_id, scores, knobs, draw)
@@ -115,14 +100,16 @@ def order(
     return band + others
 
 
-def seated(scores: Sequence[Score], knobs: PolicyKnobs, draw: Draw, served: Mapping[str, int]) -> Draw:
+def seated(scores: Sequence[Score], knobs: RoutingKnobs, draw: TieBreak, served: Mapping[str, int]) -> TieBreak:
     """The draw at the seat of the worker among near ties that has been given the fewest, by `served`."""
     workers = _workers(_parted("", scores, knobs, draw)[0], scores)
     least = min(range(len(workers)), key=lambda place: (served.get(workers[place], 0), place), default=0)
     return replace(draw, seat=least)
 
 
-def _parted(request_id: str, scores: Sequence[Score], knobs: PolicyKnobs, draw: Draw) -> tuple[list[int], list[int]]:
+def _parted(
+    request_id: str, scores: Sequence[Score], knobs: RoutingKnobs, draw: TieBreak
+) -> tuple[list[int], list[int]]:
     """Near ties in the order of their workers' hashes, and the others, best first."""
     ordered = sorted(range(len(scores)), key=scores.__getitem__)
     if not ordered:
@@ -140,7 +127,7 @@ def _parted(request_id: str, scores: Sequence[Score], knobs: PolicyKnobs, draw: 
         # Within the band the worker is drawn by hash; of one worker's own candidates the quickest stays first.
         name = draw.name or request_id
         band.sort(key=lambda index: rendezvous(name, scores[index][2]))
-        if draw == BY_REQUEST:
+        if draw == DEFAULT_TIEBREAK:
             # On a fast device a few pages save less time than the band is wide, but reusing them also saves memory.
             resident = {scores[index][2]: scores[index][4] for index in band if scores[index][3] == Tier.GPU}
             band.sort(key=lambda index: -resident.get(scores[index][2], 0))
@@ -151,7 +138,7 @@ def _workers(band: Sequence[int], scores: Sequence[Score]) -> list[str]:
     return list(dict.fromkeys([scores[index][2] for index in band]))
 
 
-def band_ms(best_ms: float, knobs: PolicyKnobs) -> float:
+def band_ms(best_ms: float, knobs: RoutingKnobs) -> float:
     """Up to where a prediction is as good as the best."""
     return best_ms + max(best_ms * knobs.near_tie_ratio, knobs.near_tie_ms)
 
@@ -160,8 +147,8 @@ def rank(
     request_id: str,
     options: Sequence[RankedCandidate],
     avoid: Sequence[str],
-    knobs: PolicyKnobs = POLICY_KNOBS,
-    draw: Draw = BY_REQUEST,
+    knobs: RoutingKnobs = ROUTING_KNOBS,
+    draw: TieBreak = DEFAULT_TIEBREAK,
 ) -> tuple[RankedCandidate, ...]:
     """Best first. Workers in `avoid` come behind all others. Total and deterministic, whatever the input's order."""
     shunned = frozenset(avoid)
@@ -181,7 +168,7 @@ def score_of(candidate: Candidate, shunned: frozenset[str]) -> Score:
     )
 
 
-def prefill_cost(table: Sequence[PrefillCost], context: int, knobs: PolicyKnobs = POLICY_KNOBS) -> float:
+def prefill_cost(table: Sequence[PrefillCost], context: int, knobs: RoutingKnobs = ROUTING_KNOBS) -> float:
     """Measured ms per token at a context of this many tokens (tables ascend; beyond the last bucket, its value)."""
     for bucket in table:
         if context <= bucket.up_to_tokens:
@@ -189,7 +176,7 @@ def prefill_cost(table: Sequence[PrefillCost], context: int, knobs: PolicyKnobs 
     return table[-1].ms_per_token if table else knobs.default_prefill_ms_per_token
 
 
-def decode_cost(table: Sequence[DecodeCost], lanes: int, knobs: PolicyKnobs = POLICY_KNOBS) -> float:
+def decode_cost(table: Sequence[DecodeCost], lanes: int, knobs: RoutingKnobs = ROUTING_KNOBS) -> float:
     """Measured ms of a decode step over this many lanes."""
     for bucket in table:
         if lanes <= bucket.lanes:

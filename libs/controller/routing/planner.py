@@ -35,19 +35,20 @@ from typing import TypeVar
 import numpy as np
 
 from libs.continuation import chain as chains
-from libs.controller import bounds, holding, policy
-from libs.controller.bounds import Prefixes
 from libs.controller.catalog_facts import Model, Node
-from libs.controller.corrections import Correction
-from libs.controller.fleet import Fleet, WorkerView
-from libs.controller.knobs import PolicyKnobs
-from libs.controller.peers import Named
 from libs.controller.protocol import Candidate, GenerationRequest, Heartbeat, Pruned, RankedCandidate, pages_needed
-from libs.controller.residency import NOBODY, key_of
-from libs.controller.routing.plan import Herd, Obstacle, ObstacleKind, Plan
-from libs.controller.sources import Link, Sources, group_bytes
-from libs.controller.table import Flags
-from libs.controller.ways import Way, Ways
+from libs.controller.routing import bounds, holding
+from libs.controller.routing import pick as policy
+from libs.controller.routing.bounds import Prefixes
+from libs.controller.routing.corrections import Correction
+from libs.controller.routing.fleet import Fleet, WorkerView
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.peers import Named
+from libs.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan, TieBreak
+from libs.controller.routing.prefix_index import NOBODY, key_of
+from libs.controller.routing.sources import Link, Sources, group_bytes
+from libs.controller.routing.table import Flags
+from libs.controller.routing.ways import Way, Ways
 
 _NOWHERE = "0" * 64  # the salt of no tenant
 _T = TypeVar("_T")
@@ -68,25 +69,27 @@ class Variant:
     tail: Node | None = None
 
 
-def variant(model: Model, request: GenerationRequest, nodes: Sequence[Node] = (), tail: Node | None = None) -> Variant:
+def make_variant(
+    model: Model, request: GenerationRequest, nodes: Sequence[Node] = (), tail: Node | None = None
+) -> Variant:
     """Hashes the chain. Raises libs.continuation.errors.IdentityError for a salt or fingerprint that is none."""
     root = chains.root(model.fingerprint, request.tenant_salt or _NOWHERE)
     return Variant(model, chains.plan(root, request.tokens[: request.processed]), tuple(nodes), tail)
 
 
-def plan(
+def plan_request(
     request: GenerationRequest,
     variants: Sequence[Variant],
     fleet: Fleet,
     now_ms: float,
     avoid: Sequence[str] = (),
-    knobs: PolicyKnobs | None = None,
-    herd: Herd | None = None,
+    knobs: RoutingKnobs | None = None,
+    held: HeldPrefix | None = None,
     first: int | None = None,
 ) -> Plan:
     """Ranked candidates, at most `knobs.ranked`, or the obstacle. `variants` in the name's order; empty = unknown.
 
-    `knobs`: the fleet's by default; `herd`: where the request was held before; `first`: only so many of the ranked are
+    `knobs`: the fleet's by default; `held`: where the request was held before; `first`: only so many of the ranked are
     made, for who asks for no more.
     """
     if not variants:
@@ -95,7 +98,7 @@ def plan(
     knobs = knobs or fleet.knobs
     pruned: Counter[str] = Counter()
     served = Counter[str]()  # workers of any of the variants, by what came of them
-    planned = [_Planning(request, entry, fleet, now_ms, knobs, pruned, served, herd) for entry in variants]
+    planned = [_Planning(request, entry, fleet, now_ms, knobs, pruned, served, held) for entry in variants]
     # Who is to be avoided comes last whatever it would take: then all are looked at.
     most = knobs.ranked if not avoid else None
     made = [(one, found) for one in planned if (found := one.ways(most)) is not None]
@@ -107,7 +110,7 @@ def plan(
         scores.append(
             (worker in shunned, way.ttft_ms, worker, int(way.tier), way.boundary, one.entry.model.fingerprint)
         )
-    draw = made[0][0].draw if made else policy.BY_REQUEST
+    draw = made[0][0].draw if made else DEFAULT_TIEBREAK
     best = policy.order(request.request_id, scores, knobs, draw)
     hold, leads = None, False
     if best:
@@ -118,26 +121,26 @@ def plan(
         leads, dealt = holding.leads(asked, chosen, chain.full_end), None
         if leads and planning.draw.name:
             fleet.herds.leads(request.request_id, planning.draw.name, chain.chunks)
-        if holding.worth_asking(planning.prefixes, herd):
+        if holding.worth_asking(planning.prefixes, held):
             hold = holding.hold(asked, chosen, every)
             dealt = holding.drawn(asked, chosen, every)
-        if herd is None and len(fleet.herds):
+        if held is None and len(fleet.herds):
             member = fleet.herds.member(request.request_id, chain.chunks, now_ms)
             dealt = holding.joined(asked, chosen, every, member)
         if hold is not None:
             pruned["held"] += sum([way.boundary < hold.tokens for way in every])
-        elif dealt is not None and (herd is None or dealt != draw):
+        elif dealt is not None and (held is None or dealt != draw):
             # Dealt among those that are kept, so that what is recorded is dealt the same: every worker's best.
             best = _by_worker(best, scores)[: knobs.ranked]
             kept = [scores[index] for index in best]
-            draw = dealt if herd is not None else policy.seated(kept, knobs, dealt, fleet.herds.served(dealt.name))
+            draw = dealt if held is not None else policy.seated(kept, knobs, dealt, fleet.herds.served(dealt.name))
             best = [best[place] for place in policy.order(request.request_id, kept, knobs, draw)]
     best = best[: knobs.ranked]
     pruned["rank"] += sum([len(found.found) for _, found in made]) - len(best)
     counts = tuple([Pruned(reason, pruned[reason]) for reason in sorted(pruned) if pruned[reason]])
     if best:
         ranked = tuple([ways[index][0].option(ways[index][1]) for index in best[:first]])
-        return Plan(ranked, counts, hold=hold, leads=leads, draw=draw)
+        return Plan(ranked, counts, hold=hold, leads=leads, tiebreak=draw)
     return Plan(pruned=counts, obstacle=_obstacle(request, variants, served))
 
 
@@ -174,12 +177,12 @@ class _Planning:
         entry: Variant,
         fleet: Fleet,
         now_ms: float,
-        knobs: PolicyKnobs,
+        knobs: RoutingKnobs,
         pruned: Counter[str],
         served: Counter[str],
-        herd: Herd | None,
+        held: HeldPrefix | None,
     ) -> None:
-        self.herd, self.draw, self.able = herd, policy.BY_REQUEST, 0
+        self.held, self.draw, self.able = held, DEFAULT_TIEBREAK, 0
         self.request, self.entry, self.fleet = request, entry, fleet
         self.now_ms, self.knobs, self.pruned, self.served = now_ms, knobs, pruned, served
         self.index, self.table = fleet.index, fleet.table()
@@ -227,25 +230,25 @@ class _Planning:
         self.served["feasible"] -= unable
         return found
 
-    def _drawn(self, able: Flags) -> policy.Draw:
+    def _drawn(self, able: Flags) -> TieBreak:
         """By the first chunk that nobody has, where so much is to be computed that others may come to wait for it."""
-        if self.herd is not None:
-            return policy.Draw(self.herd.prefix)
+        if self.held is not None:
+            return TieBreak(self.held.prefix)
         entry, settled = self.entry, self.prefixes.settled
         if entry.nodes:
             settled = max(settled, entry.nodes[-1].chunk.end)
         new = entry.chain.full_end - settled
         if new <= 0 or not self.able:
-            return policy.BY_REQUEST
-        if new * float(np.minimum.reduce(self.table.per_token(self.length)[able])) < self.knobs.hold_least_ms:
-            return policy.BY_REQUEST
-        return policy.Draw(next(chunk.hash for chunk in entry.chain.chunks if chunk.end > settled))
+            return DEFAULT_TIEBREAK
+        if new * float(np.minimum.reduce(self.table.per_token(self.length)[able])) < self.knobs.coalesce_min_prefill_ms:
+            return DEFAULT_TIEBREAK
+        return TieBreak(next(chunk.hash for chunk in entry.chain.chunks if chunk.end > settled))
 
     def asked(self) -> holding.Request:
         """As `holding` wants to know it."""
         size = sum([group_bytes(group) for group in self.entry.model.groups])
         return holding.Request(
-            self.length, size, self.able, self.prefixes, self.fleet, self.table, self.now_ms, self.knobs, self.herd
+            self.length, size, self.able, self.prefixes, self.fleet, self.table, self.now_ms, self.knobs, self.held
         )
 
     def _counted(self, verdict: bounds.Verdict[_T]) -> _T:
@@ -282,7 +285,7 @@ class _Planning:
         view, heartbeat, ratio, free, whole = self._known(terms.slot)
         prefill_ms = compute * terms.prefill_ms / ratio.prefill
         raw = max(terms.wait_ms, way.load_ms / ratio.restore) + way.restore_ms / ratio.restore
-        raw += prefill_ms + (terms.first_ms - view.way_ms) / ratio.first + view.way_ms
+        raw += prefill_ms + (terms.first_ms - view.rtt_ms) / ratio.first + view.rtt_ms
         restored = way.link >= 0
         candidate = Candidate(
             heartbeat.worker,

@@ -69,7 +69,7 @@ def bits(mask: int) -> Iterator[int]:
         mask ^= low
 
 
-class ResidencyIndex:
+class PrefixIndex:
     """See the module. `held`: key -> holders, to read; `names`: slot -> worker, "" where it is free."""
 
     def __init__(self) -> None:

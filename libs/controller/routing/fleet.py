@@ -17,14 +17,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from libs.controller import smoothing
-from libs.controller.corrections import Corrections, Said
 from libs.controller.discovery import HeartbeatAccepted, WorkerRemoved
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.fixed import Beyond, FixedCosts
-from libs.controller.herds import Herds
-from libs.controller.knobs import POLICY_KNOBS, PolicyKnobs
-from libs.controller.policy import decode_cost, work_ms
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -37,9 +31,15 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.residency import NOBODY, ResidencyIndex
-from libs.controller.sources import Places
-from libs.controller.table import Table
+from libs.controller.routing import smoothing
+from libs.controller.routing.corrections import Corrections, Said
+from libs.controller.routing.fixed import Beyond, FixedCosts
+from libs.controller.routing.herds import Herds
+from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from libs.controller.routing.pick import decode_cost, work_ms
+from libs.controller.routing.prefix_index import NOBODY, PrefixIndex
+from libs.controller.routing.sources import Places
+from libs.controller.routing.table import Table
 
 _CHAINS = 4_096  # planned requests whose chains are remembered until they are booked
 
@@ -72,10 +72,10 @@ class WorkerView:
     decode_noise: smoothing.Noise = smoothing.QUIET
     heard_ms: float = 0.0  # when `load` came
     reports: int = 1  # of its costs
-    bookings: dict[AssignmentId, Booking] = field(default_factory=dict)
+    assumed_loads: dict[AssignmentId, Booking] = field(default_factory=dict)
     idle_at_ms: float = 0.0  # when all that is known of will be worked off
     booked_pages: int = 0
-    way_ms: float = 0.0  # from offer to first token, what is none of the worker's time, as far as believed
+    rtt_ms: float = 0.0  # from offer to first token, what is none of the worker's time, as far as believed
     own: dict[AssignmentId, Beyond] = field(default_factory=dict)  # this router's, from their offers to their ends
     others: int = 0  # assignments of other routers, when `load` came
     withheld: bool = False  # the router itself makes it no offers
@@ -147,9 +147,9 @@ def _mean(values: Sequence[float]) -> float:
 class Fleet:
     """See the module."""
 
-    def __init__(self, knobs: PolicyKnobs = POLICY_KNOBS) -> None:
+    def __init__(self, knobs: RoutingKnobs = ROUTING_KNOBS) -> None:
         self.knobs = knobs
-        self.index = ResidencyIndex()
+        self.index = PrefixIndex()
         self.corrections = Corrections(knobs)
         self.fixed = FixedCosts(knobs)
         self.herds = Herds(knobs.herd_ms)
@@ -221,7 +221,7 @@ class Fleet:
                 self._by_node.pop(view.heartbeat.node, None)
                 self.places.moved()
             view.report(heartbeat, self.knobs.cost_share)
-        view.way_ms = self._way_ms(heartbeat)
+        view.rtt_ms = self._way_ms(heartbeat)
         if heartbeat.node and self._by_node.get(heartbeat.node) != worker:
             self._by_node[heartbeat.node] = worker
             self.places.moved()
@@ -242,7 +242,7 @@ class Fleet:
         if view is not None and view.heartbeat.epoch == forgotten.epoch:
             self._drop(forgotten.worker)
 
-    def replied(self, worker: str, reply: OfferReply, now_ms: float) -> None:
+    def observe_reply(self, worker: str, reply: OfferReply, now_ms: float) -> None:
         """An offer reply's fresh counts: they contain what was accepted before; an acceptance's pages contain the
         assignment itself too, its queue does not yet. Of prefixes on their way it says nothing: what was assumed of
         those holds until a heartbeat does.
@@ -251,10 +251,10 @@ class Fleet:
         if view is None or view.heartbeat.epoch != reply.epoch:
             return
         view.heard(reply.load, now_ms)
-        booking = view.bookings.get(reply.assignment)
+        booking = view.assumed_loads.get(reply.assignment)
         if booking is not None and reply.accepted:
             booking.pages = 0
-        for other in view.bookings.values():
+        for other in view.assumed_loads.values():
             if other.accepted_ms is not None:
                 other.work_ms = 0.0
                 if self._contained(other, now_ms):
@@ -262,7 +262,7 @@ class Fleet:
         self._sum(view)
         self._stale.add(worker)
 
-    def missed(self, candidate: Candidate) -> None:
+    def invalidate_prefix(self, candidate: Candidate) -> None:
         """The worker does not hold what the candidate counted on; its next heartbeat says what else has changed.
 
         What a process did not hold says nothing of the one that has its name now.
@@ -282,14 +282,14 @@ class Fleet:
                 if view is not None and view.heartbeat.epoch == effect.candidate.epoch:
                     booking = Booking(work_ms(effect.candidate), effect.candidate.needed_pages, now_ms)
                     booking.assumed = self._assume(effect.assignment, effect.candidate, now_ms)
-                    view.bookings[effect.assignment] = booking
+                    view.assumed_loads[effect.assignment] = booking
                     self._sum(view)
                     self._booked[effect.assignment] = effect.candidate.worker
                     self._begun(view, effect.assignment, effect.candidate)
             case OfferAccepted():
                 view = self._views.get(self._booked.get(effect.assignment, ""))
-                if view is not None and effect.assignment in view.bookings:
-                    view.bookings[effect.assignment].accepted_ms = now_ms
+                if view is not None and effect.assignment in view.assumed_loads:
+                    view.assumed_loads[effect.assignment].accepted_ms = now_ms
             case LoadReleased():
                 self._unbook(effect.assignment)
                 self._ended(effect.assignment)
@@ -301,22 +301,22 @@ class Fleet:
     def _learn(self, view: WorkerView, effect: AttemptMeasured) -> None:
         known = view.own.get(effect.assignment) if effect.assignment is not None else None
         beyond, timings = known or Beyond(), effect.timings
-        self.fixed.learn(effect.candidate, timings, effect.way_ms, beyond)
+        self.fixed.learn(effect.candidate, timings, effect.rtt_ms, beyond)
         terms = replace(
             timings,
             queue_ms=timings.queue_ms - beyond.handoff_ms,
-            first_token_ms=timings.first_token_ms - effect.way_ms,
+            first_token_ms=timings.first_token_ms - effect.rtt_ms,
         )
-        self.corrections.learn(effect.candidate, terms, view.said(), beyond.fixed_ms + beyond.way_ms)
-        view.way_ms = self._way_ms(view.heartbeat)
+        self.corrections.learn(effect.candidate, terms, view.said(), beyond.fixed_ms + beyond.rtt_ms)
+        view.rtt_ms = self._way_ms(view.heartbeat)
         self._stale.add(view.worker)
 
     def _way_ms(self, heartbeat: Heartbeat) -> float:
-        return self.fixed.way_ms(heartbeat.models[0], heartbeat.worker) if heartbeat.models else 0.0
+        return self.fixed.rtt_ms(heartbeat.models[0], heartbeat.worker) if heartbeat.models else 0.0
 
     def _begun(self, view: WorkerView, assignment: AssignmentId, candidate: Candidate) -> None:
         before = self._step_ms(view)
-        view.own[assignment] = self.fixed.predicted(candidate, view.way_ms)
+        view.own[assignment] = self.fixed.predicted(candidate, view.rtt_ms)
         self._own[assignment] = view.worker
         self._lanes_moved(view, before)
 
@@ -341,16 +341,16 @@ class Fleet:
         view = self._views.get(self._booked.pop(assignment, ""))
         if view is None:
             return
-        booking = view.bookings.pop(assignment, None)
+        booking = view.assumed_loads.pop(assignment, None)
         if booking is not None:
             self._unassume(view.worker, booking)
         self._sum(view)
 
     def _settle(self, view: WorkerView, now_ms: float) -> None:
         """Drops the bookings that a heartbeat heard now must contain."""
-        for assignment, booking in tuple(view.bookings.items()):
+        for assignment, booking in tuple(view.assumed_loads.items()):
             if self._contained(booking, now_ms):
-                del view.bookings[assignment]
+                del view.assumed_loads[assignment]
                 self._booked.pop(assignment, None)
                 self._unassume(view.worker, booking)
         self._sum(view)
@@ -387,15 +387,15 @@ class Fleet:
     def _sum(self, view: WorkerView) -> None:
         # Summed anew, not adjusted: floats must not drift.
         idle_at = view.heard_ms + view.load.queue_ms
-        for booking in view.bookings.values():  # in the order in which they were made
+        for booking in view.assumed_loads.values():  # in the order in which they were made
             idle_at = max(idle_at, booking.booked_ms) + booking.work_ms
         view.idle_at_ms = idle_at
-        view.booked_pages = sum([booking.pages for booking in view.bookings.values()])
+        view.booked_pages = sum([booking.pages for booking in view.assumed_loads.values()])
         self._moved.add(view.worker)
 
     def _drop(self, worker: str) -> None:
         view = self._views.pop(worker)
-        for assignment, booking in view.bookings.items():
+        for assignment, booking in view.assumed_loads.items():
             self._booked.pop(assignment, None)
             self._unassume(worker, booking)
         for assignment in view.own:

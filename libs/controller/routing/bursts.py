@@ -66,13 +66,13 @@ class PrefixHolds:
         """Requests that are held for what this process computes."""
         return tuple(self._by_process.get(process, ()))
 
-    def told(self, process: Process, prefixes: Iterable[str]) -> tuple[str, ...]:
+    def waiting_for(self, process: Process, prefixes: Iterable[str]) -> tuple[str, ...]:
         """Requests that are held for one of these prefixes of this process."""
         waiters = self._by_process.get(process, {})
         return tuple([one for prefix in prefixes for one in self._by_prefix.get(prefix, ()) if one in waiters])
 
 
-def news(heartbeat: Heartbeat, awaited: Collection[str]) -> tuple[str, ...]:
+def updated_prefixes(heartbeat: Heartbeat, awaited: Collection[str]) -> tuple[str, ...]:
     """Of the awaited prefixes, those that this heartbeat says are in its worker's memory, or not coming any more."""
     if not awaited:
         return ()

@@ -9,7 +9,7 @@ time is lost to everybody who comes next, and nobody is the better for it. So on
 prefix (or have it in their pages where nobody can fetch it yet), a request whose best way would compute it anew is
 *held* by its router:
 
-- only where that is worth it: computing takes `hold_least_ms` or more and `hold_gain` times as long as fetching it from
+- only where that is worth it: computing takes `coalesce_min_prefill_ms` or more and `hold_gain` times as long as fetching it from
   a peer, which the worker can do and which its own break-even allows;
 - as long as predicted, and `hold_grace_ms` for the copy to memory and the word of it, and in all never longer than the
   request would have taken to its first token by computing it alone on an idle worker. Then it goes on as it would have.
@@ -36,16 +36,16 @@ from dataclasses import dataclass
 import numpy as np
 
 from libs.continuation.chain import CHUNK_TOKENS
-from libs.controller import table as rows
-from libs.controller.bounds import Prefixes
-from libs.controller.fleet import Fleet
-from libs.controller.herds import Member
-from libs.controller.knobs import PolicyKnobs
-from libs.controller.policy import Draw, band_ms
 from libs.controller.protocol import Tier
-from libs.controller.routing.plan import Herd, Hold
-from libs.controller.table import SOURCES, Table
-from libs.controller.ways import Way
+from libs.controller.routing import table as rows
+from libs.controller.routing.bounds import Prefixes
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.herds import Member
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.pick import band_ms
+from libs.controller.routing.plan import HeldPrefix, Hold, TieBreak
+from libs.controller.routing.table import SOURCES, Table
+from libs.controller.routing.ways import Way
 
 _PEER = SOURCES.index(Tier.PEER)
 _GPU = len(SOURCES)  # the place of staging in a table's tiers
@@ -78,8 +78,8 @@ class Request:
     fleet: Fleet
     table: Table
     now_ms: float
-    knobs: PolicyKnobs
-    herd: Herd | None
+    knobs: RoutingKnobs
+    herd: HeldPrefix | None
 
 
 def hold(of: Request, best: Way, ways: Sequence[Way]) -> Hold | None:
@@ -87,43 +87,43 @@ def hold(of: Request, best: Way, ways: Sequence[Way]) -> Hold | None:
     herd = of.herd
     if herd is not None and best.boundary >= herd.tokens:
         # It is there: but can the others fetch it, or only its leaders serve it?
-        if herd.patience_ms <= 0 or _spreads(of, herd, ways):
+        if herd.remaining_wait_ms <= 0 or _spreads(of, herd, ways):
             return None
         return _hold(of, best, 0)
     return _hold(of, best, best.boundary)
 
 
-def worth_asking(prefixes: Prefixes, herd: Herd | None) -> bool:
+def worth_asking(prefixes: Prefixes, herd: HeldPrefix | None) -> bool:
     """Whether anything here has something to say of a plan."""
     return herd is not None or bool(prefixes.coming)
 
 
-def drawn(of: Request, best: Way, ways: Sequence[Way]) -> Draw | None:
+def drawn(of: Request, best: Way, ways: Sequence[Way]) -> TieBreak | None:
     """How a request that was held draws its worker; None = it was not held."""
     herd = of.herd
     if herd is None:
         return None
     if best.boundary < herd.tokens or not _spreads(of, herd, ways):
-        return Draw(herd.prefix)
-    return Draw(herd.prefix, herd.seat, herd.tokens * best.terms.prefill_ms / of.knobs.deal_gain, herd.tokens)
+        return TieBreak(herd.prefix)
+    return TieBreak(herd.prefix, herd.seat, herd.tokens * best.terms.prefill_ms / of.knobs.deal_gain, herd.tokens)
 
 
-def joined(of: Request, best: Way, ways: Sequence[Way], member: Member | None) -> Draw | None:
+def joined(of: Request, best: Way, ways: Sequence[Way], member: Member | None) -> TieBreak | None:
     """How one of many that were not held draws its worker: dealt as those, if that spares it a long computation, but
     whom it is dealt to is decided when the near ties are known (`policy.seated`).
     """
     if member is None or member.seat < of.knobs.herd_least:
         return None
     spared_ms = best.boundary * best.terms.prefill_ms
-    if spared_ms < of.knobs.hold_least_ms:
+    if spared_ms < of.knobs.coalesce_min_prefill_ms:
         return None
     # A worker that would compute a part of it again is none to deal to; and who goes on where the herd has nothing in
     # common any more is no reason to compute that once more.
     tokens = best.boundary // CHUNK_TOKENS * CHUNK_TOKENS
-    dealt = Draw(member.prefix, 0, spared_ms / of.knobs.deal_gain, tokens)
+    dealt = TieBreak(member.prefix, 0, spared_ms / of.knobs.deal_gain, tokens)
     if tokens > member.end or not _wants_copy(of, ways, tokens, best.ttft_ms + dealt.band_ms):
         return dealt
-    return Draw(member.prefix, 0, max(0.0, _copied_ms(of, best, ways, dealt.band_ms) - best.ttft_ms))
+    return TieBreak(member.prefix, 0, max(0.0, _copied_ms(of, best, ways, dealt.band_ms) - best.ttft_ms))
 
 
 def _wants_copy(of: Request, ways: Sequence[Way], tokens: int, last_ms: float) -> bool:
@@ -152,10 +152,10 @@ def _alone_ms(of: Request, way: Way) -> float:
 
 def leads(of: Request, best: Way, full_end: int) -> bool:
     """Whether it would compute so much that others may come to wait for it."""
-    return (full_end - best.boundary) * best.terms.prefill_ms >= of.knobs.hold_least_ms
+    return (full_end - best.boundary) * best.terms.prefill_ms >= of.knobs.coalesce_min_prefill_ms
 
 
-def _spreads(of: Request, herd: Herd, ways: Sequence[Way]) -> bool:
+def _spreads(of: Request, herd: HeldPrefix, ways: Sequence[Way]) -> bool:
     """Whether any worker that does not have it in its pages can read it."""
     device = of.prefixes.device
     return any([way.boundary >= herd.tokens and way.link >= 0 and device[way.terms.slot] < herd.tokens for way in ways])
@@ -173,17 +173,17 @@ def _hold(of: Request, best: Way, least: int) -> Hold | None:
     if of.herd is None and not any([one.slot in of.prefixes.coming for one in leaders]):
         return None  # nobody computes it: nothing is coming
     compute_ms = (end - least) * terms.prefill_ms
-    if compute_ms < max(knobs.hold_least_ms, knobs.hold_gain * _fetch_ms(of, terms.slot, end - least)):
+    if compute_ms < max(knobs.coalesce_min_prefill_ms, knobs.hold_gain * _fetch_ms(of, terms.slot, end - least)):
         return None
     views = [view for one in leaders if (view := of.fleet.view(of.fleet.index.names[one.slot])) is not None]
     if not any([cost.tier in _READABLE for view in views for cost in view.heartbeat.tiers]):
         return None
     alone_ms = (of.length - least) * terms.prefill_ms + terms.first_ms
-    patience_ms = alone_ms if of.herd is None else of.herd.patience_ms
+    remaining_wait_ms = alone_ms if of.herd is None else of.herd.remaining_wait_ms
     remaining_ms = max(0.0, min([one.at(end)[2] for one in leaders]) - of.now_ms)
-    if remaining_ms > patience_ms:
+    if remaining_ms > remaining_wait_ms:
         return None
-    wait_ms = min(remaining_ms + knobs.hold_grace_ms, patience_ms)
+    wait_ms = min(remaining_ms + knobs.hold_grace_ms, remaining_wait_ms)
     named = tuple(sorted([(view.worker, view.heartbeat.epoch) for view in views]))
     return Hold(led[copies - 1].at(end)[1], end, named, wait_ms, alone_ms) if wait_ms > 0 else None
 

@@ -12,16 +12,16 @@ from dataclasses import dataclass
 from heapq import nsmallest
 
 from libs.controller.catalog_facts import Chunk, LayerGroup, Node, Replica, ReplicaState
-from libs.controller.fleet import Fleet
-from libs.controller.knobs import PolicyKnobs
-from libs.controller.residency import NOBODY, bits
-from libs.controller.sources import Link
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.prefix_index import NOBODY, bits
+from libs.controller.routing.sources import Link
 
 
 class Named:
     """The nodes of one plan's chain, made when they are wanted."""
 
-    def __init__(self, links: Sequence[Link], groups: Sequence[LayerGroup], fleet: Fleet, knobs: PolicyKnobs) -> None:
+    def __init__(self, links: Sequence[Link], groups: Sequence[LayerGroup], fleet: Fleet, knobs: RoutingKnobs) -> None:
         self._links, self._groups, self._fleet, self._knobs = links, groups, fleet, knobs
         self._bare: tuple[Node, ...] = ()
         self._full: tuple[Node, ...] = ()

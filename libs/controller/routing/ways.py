@@ -12,15 +12,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from libs.controller import policy
-from libs.controller import table as rows
-from libs.controller.bounds import Prefixes
-from libs.controller.fixed import first_ms
-from libs.controller.knobs import PolicyKnobs
 from libs.controller.protocol import Tier
-from libs.controller.restores import Best, Read, Reader, Restores
-from libs.controller.sources import Sources
-from libs.controller.table import SOURCES, Table
+from libs.controller.routing import pick as policy
+from libs.controller.routing import table as rows
+from libs.controller.routing.bounds import Prefixes
+from libs.controller.routing.fixed import first_ms
+from libs.controller.routing.knobs import RoutingKnobs
+from libs.controller.routing.restores import Best, Read, Reader, Restores
+from libs.controller.routing.sources import Sources
+from libs.controller.routing.table import SOURCES, Table
 
 _RECOMPUTED, _RESIDENT = Tier.NONE, Tier.GPU
 
@@ -78,7 +78,7 @@ class Ways:
         wanted: int,
         limit: int,
         now_ms: float,
-        knobs: PolicyKnobs,
+        knobs: RoutingKnobs,
         most: int | None,
     ) -> None:
         self.table, self.prefixes, self.sources, self.fixed, self.knobs = table, prefixes, sources, fixed, knobs
