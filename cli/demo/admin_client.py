@@ -147,8 +147,9 @@ async def describe(target: str) -> worker_pb2.DescribeResponse:
         return response
 
 
-async def read_metric(http: httpx.AsyncClient, url: str, name: str) -> float:
-    """Scrape a `/metrics` URL and return one metric, summed over all its labels."""
+async def read_metric(http: httpx.AsyncClient, url: str, name: str, **labels: str) -> float:
+    """Scrape a `/metrics` URL and return the sum of one metric's samples that have these labels."""
     response = await http.get(url, timeout=_RPC_TIMEOUT_S)
     families = text_string_to_metric_families(response.raise_for_status().text)
-    return sum(sample.value for family in families for sample in family.samples if sample.name == name)
+    samples = [sample for family in families for sample in family.samples if sample.name == name]
+    return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())

@@ -7,12 +7,21 @@ that changes a setting must restore it. Killed processes are restarted before th
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
+from cli.embedded.models import default_cache, prepare
 from cli.exactness import ReferenceModel, reference_model
 from tests.e2e.support import deploy_tiny
 from tests.support.deployment import Deployment
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Raise the timeout in this folder, because any test may have to start a cluster or download a model first."""
+    for item in items:
+        if item.path.is_relative_to(Path(__file__).parent):
+            item.add_marker(pytest.mark.timeout(600))
 
 
 @pytest.fixture(scope="session")
@@ -31,7 +40,8 @@ async def deployment(shared_deployment: Deployment) -> AsyncIterator[Deployment]
 
 
 @pytest.fixture(scope="session")
-async def reference(shared_deployment: Deployment) -> AsyncIterator[ReferenceModel]:
+async def reference() -> AsyncIterator[ReferenceModel]:
     """The tiny model in transformers, as in `assert not await reference.errors([answer.generation])`."""
-    async with reference_model(shared_deployment.model_folder) as model:
+    folder = await prepare("tiny", default_cache(), lambda _step, _fraction: None)
+    async with reference_model(folder) as model:
         yield model

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 
+from cli.demo.api_client import Answer
 from cli.embedded.polling import poll
 from libs.contracts.segue.v1 import catalog_pb2, pool_pb2, router_pb2
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
@@ -46,6 +47,18 @@ def random_prompt(length: int, seed: int) -> list[int]:
     """Return the tiny model's beginning-of-sequence token, followed by random ordinary tokens."""
     rng = random.Random(seed)
     return [2, *(rng.randrange(6, 512) for _ in range(length - 1))]
+
+
+async def next_turn(deployment: Deployment, previous: Answer, seed: int, new_tokens: int = 19) -> Answer:
+    """Continue a conversation with some random input tokens."""
+    return await deployment.api.complete(previous.all_tokens + random_prompt(new_tokens + 1, seed)[1:], 24)
+
+
+def assert_history_reused(previous: Answer, answer: Answer) -> None:
+    """Assert that at most one page of the previous turn's KV cache was computed again."""
+    served = answer.served
+    assert served.cached_tokens >= len(previous.processed) - PAGE_SIZE, served.attempt_details
+    assert served.cached_tokens + served.computed_tokens == served.prompt_tokens
 
 
 async def run_segue(deployment: Deployment, *arguments: str) -> CommandResult:

@@ -9,15 +9,15 @@ import re
 import sys
 from pathlib import Path
 
-from prove.debug_commands import DOCUMENT, commands
+import pytest
 
 from cli.embedded.binaries import GRPCURL, ensure
-from tests.e2e.test_decisions import listed
+from tests.e2e.support import TIMEOUT_S, recorded_attempts
 from tests.support.deployment import Deployment
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command, start_process
 
-TIMEOUT_S = 60.0
+DOCUMENT = REPO_ROOT / "docs" / "debug.md"
 EXPECTED = {
     " list": "grpc.health.v1.Health",
     "--list-services": "grpc.health.v1.Health",
@@ -40,6 +40,12 @@ EXPECTED = {
 """Maps a part of a command to a pattern that its output must contain."""
 
 
+def shell_commands(markdown: str) -> list[str]:
+    """Return the commands in all `sh` code blocks, with continuation lines joined."""
+    blocks = re.findall(r"^```sh\n(.*?)^```$", markdown, re.MULTILINE | re.DOTALL)
+    return [line for block in blocks for line in block.replace("\\\n", " ").splitlines() if line.strip()]
+
+
 async def run(command: str, env: dict[str, str]) -> str:
     """Return a shell command's output, or the first message if the command is an endless watch."""
     argv = ["bash", "-eu", "-o", "pipefail", "-c", command]
@@ -52,6 +58,7 @@ async def run(command: str, env: dict[str, str]) -> str:
     return result.stdout
 
 
+@pytest.mark.slow
 async def test_every_command_gives_the_documented_answer(deployment: Deployment) -> None:
     page, cluster = DOCUMENT.read_text(encoding="utf-8"), deployment.cluster
     folders = Path(sys.executable).parent, (await ensure(GRPCURL)).parent, *os.get_exec_path()
@@ -68,7 +75,7 @@ async def test_every_command_gives_the_documented_answer(deployment: Deployment)
         "TEXT": "Tell me about the sea. " * 50,
     }
     calls = []
-    for command in commands(page):
+    for command in shell_commands(page):
         if assignment := re.match(r"([A-Z]+)=", command):
             env[assignment[1]] = await run(f'{command}\nprintf %s "${assignment[1]}"', env)
         else:
@@ -76,7 +83,7 @@ async def test_every_command_gives_the_documented_answer(deployment: Deployment)
 
     answer = await deployment.api.complete(json.loads(env["TOKENS"]), 8)
     await deployment.admin.wait_until_durable(answer.processed)
-    await listed(deployment, answer.served.request_id)
+    await recorded_attempts(deployment, answer.served.request_id)
     env |= {"SEGUE_ROUTER": cluster.router_target, "SEGUE_CATALOG": cluster.catalog_target}
     inline = [f"{command} --once" for command in re.findall(r"`(segue top[^`]*)`", page)]
     inline += [f"{command} {answer.served.request_id}" for command in re.findall(r"`(segue decisions[^`]*) ID`", page)]

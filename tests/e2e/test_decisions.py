@@ -1,73 +1,72 @@
-"""A request through the router on real workers, then found, shown and replayed with `segue decisions`."""
+"""Routing decisions on a real cluster can be explained beforehand, and listed and replayed afterwards."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
-import sys
 from typing import Any
 
-import grpc.aio
-from tests.e2e.chats import complete, prompt
+import pytest
 
-from libs.continuation.tenancy import DEFAULT_TENANT, salt
-from libs.contracts.segue.v1 import common_pb2, router_pb2, router_pb2_grpc
+from libs.continuation.chain import plan, root
+from libs.continuation.tenancy import DEFAULT_TENANT
+from libs.contracts.segue.v1 import catalog_pb2
+from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_segue
 from tests.support.deployment import Deployment
-from tests.support.paths import REPO_ROOT
-
-_APPENDED_S = 30.0
+from tests.support.router_client import Tenant
 
 
-async def segue(deployment: Deployment, *arguments: str) -> tuple[int, Any]:
-    """(exit code, the document it printed) of `segue decisions`."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "decisions", *arguments, "--json", cwd=REPO_ROOT,
-        env={**os.environ, "SEGUE_CATALOG": deployment.cluster.catalog_target},
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    async with asyncio.timeout(60):
-        out, err = await process.communicate()
-    return process.returncode or 0, json.loads(out) if out else err.decode()
+async def decisions(deployment: Deployment, *arguments: str) -> Any:
+    """Return the JSON output of a successful `segue decisions` command."""
+    result = await run_segue(deployment, "decisions", *arguments, "--json")
+    assert result.code == 0, result.output
+    return json.loads(result.stdout)
 
 
-async def listed(deployment: Deployment, request_id: str) -> list[dict[str, Any]]:
-    """Its decisions, once they are there: routers append them in batches."""
-    async with asyncio.timeout(_APPENDED_S):
-        while True:
-            code, found = await segue(deployment, "list", "--request", request_id, "--since", "10m")
-            assert code == 0, found
-            if found:
-                return list(found)
-            await asyncio.sleep(0.2)
+async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: Deployment) -> None:
+    answer = await deployment.api.complete(random_prompt(600, seed=4_710), 8)
+    await deployment.admin.wait_until_durable(answer.processed)
+    explained = await deployment.admin.explain(answer.all_tokens)
+
+    assert {candidate.worker for candidate in explained.ranked} == set(deployment.cluster.workers)
+    for candidate in explained.ranked:
+        assert candidate.epoch and candidate.correction and candidate.needed_pages and candidate.max_context
+        wait_ms = max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
+        compute_ms = candidate.compute_tokens * candidate.prefill_ms_per_token + candidate.first_token_ms
+        assert candidate.ttft_ms == pytest.approx(wait_ms + compute_ms, rel=0.02)
+
+    (chain,) = explained.chains
+    salt = Tenant(DEFAULT_TENANT, deployment.cluster.tenant_secret).salt
+    hashes = [node.hash for node in chain.nodes]
+    assert hashes[:2] == [chunk.hash for chunk in plan(root(chain.fingerprint, salt), answer.processed).chunks]
+    assert max(explained.ranked, key=lambda candidate: candidate.cached_tokens).prefix_hash in hashes
+    lookup = catalog_pb2.LookupRequest(fingerprint=chain.fingerprint, tenant_salt=salt, tokens=answer.all_tokens)
+    stored = await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)
+    assert {node.hash for node in chain.nodes if node.durable} == {
+        entry.chunk.hash for entry in (*stored.entries, stored.tail)
+    }
 
 
-async def test_a_requests_decision_is_listed_shown_and_replayed(deployment: Deployment) -> None:
-    secret = (deployment.cluster.spec.state / "tenant.secret").read_text().strip()
-    ids = prompt(300, seed=4_711)
-    request = common_pb2.GenerationRequest(
-        request_id="decided-by-hand", tenant=DEFAULT_TENANT, tenant_salt=salt(DEFAULT_TENANT, bytes.fromhex(secret)),
-        model=deployment.model, tokens=ids, output_start=len(ids), max_new_tokens=8, deadline_ms=60_000,
-    )  # fmt: skip
-    async with grpc.aio.insecure_channel(deployment.cluster.router_target) as channel:
-        router: Any = router_pb2_grpc.RouterStub(channel)
-        events = [event async for event in router.Generate(router_pb2.GenerateRequest(request=request), timeout=60)]
-    served = events[-1].completed.served
-    (row,) = await listed(deployment, request.request_id)
-    assert (row["worker"], row["prompt_tokens"]) == (served.worker, len(ids))
-    assert row["attempts"][-1]["outcome"] == "completed" and row["attempts"][-1]["measured_ttft_ms"] > 0
-    assert {one["worker"] for one in row["ranked"]} == set(deployment.cluster.workers)
-    assert secret not in json.dumps(row) and request.tenant_salt not in json.dumps(row) and "tenant" not in row
+@pytest.mark.slow
+async def test_decision_is_listed_shown_and_replayed(deployment: Deployment) -> None:
+    served = (await deployment.api.complete(random_prompt(300, seed=4_711), 8)).served
+    await recorded_attempts(deployment, served.request_id)
+    (record,) = await decisions(deployment, "list", "--request", served.request_id, "--since", "10m")
+    assert (record["worker"], record["prompt_tokens"]) == (served.worker, 300)
+    assert record["attempts"][-1]["outcome"] == "completed" and record["attempts"][-1]["measured_ttft_ms"] > 0
+    assert {candidate["worker"] for candidate in record["ranked"]} == set(deployment.cluster.workers)
+    tenant = Tenant(DEFAULT_TENANT, deployment.cluster.tenant_secret)
+    assert tenant.secret not in json.dumps(record) and tenant.salt not in json.dumps(record) and "tenant" not in record
 
-    code, shown = await segue(deployment, "show", request.request_id)
-    assert (code, shown) == (0, [row])
-    assert await segue(deployment, "replay", request.request_id) == (0, {"replayed": 1, "skipped": {}, "different": []})
+    assert await decisions(deployment, "show", served.request_id) == [record]
+    assert await decisions(deployment, "replay", served.request_id) == {"replayed": 1, "skipped": {}, "different": []}
 
 
-async def test_what_the_policy_decided_lately_it_would_decide_again(deployment: Deployment) -> None:
-    """Cold, resident and restored; greedy on two workers: whatever the cluster has seen so far, and some more."""
-    answers = await asyncio.gather(*(complete(deployment, prompt(40 + 90 * n, seed=900 + n % 3), 8) for n in range(8)))
-    await listed(deployment, answers[-1].served.request_id)
-    code, said = await segue(deployment, "replay", "--all")
-    assert code == 0 and not said["different"] and not said["skipped"], said
-    assert said["replayed"] >= len(answers)
+@pytest.mark.slow
+async def test_replaying_all_decisions_gives_the_same_choices(deployment: Deployment) -> None:
+    """This also covers the decisions of any earlier tests on the shared cluster."""
+    prompts = [random_prompt(40 + 90 * n, seed=900 + n % 3) for n in range(8)]
+    for answer in await asyncio.gather(*(deployment.api.complete(prompt, 8) for prompt in prompts)):
+        await recorded_attempts(deployment, answer.served.request_id)
+    summary = await decisions(deployment, "replay", "--all")
+    assert summary["replayed"] >= len(prompts) and not summary["different"] and not summary["skipped"]

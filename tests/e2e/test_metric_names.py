@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import httpx
 import pytest
-from tests.e2e.chats import complete, prompt
 
+from tests.e2e.support import random_prompt
 from tests.support.deployment import Deployment
 
 ABBREVIATED_UNIT = r"s|ms|us|ns|sec|b|kb|mb|gb|tb|pb|m|h|d"
@@ -34,7 +34,7 @@ def test_bad_gauge_names_are_detected(name: str) -> None:
 
 
 async def test_every_service_follows_the_naming_rules(deployment: Deployment) -> None:
-    await complete(deployment, prompt(20, seed=1), 2)  # some metrics appear with the first request
+    await deployment.api.complete(random_prompt(20, seed=1), 2)  # Some metrics appear with the first request.
     urls = deployment.cluster.metrics_urls | {"worker": next(iter(deployment.cluster.workers.values())).metrics_url}
     kinds: dict[str, str] = {}
     async with httpx.AsyncClient(trust_env=False, timeout=60) as http:

@@ -1,120 +1,110 @@
-"""An operator steers a live cluster's tunnels: no stream is altered by it; `segue top` shows it."""
+"""An operator can replace or drain a router's tunnels under load without changing any stream's output."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import sys
-from typing import Any
+from collections import Counter
+from collections.abc import AsyncIterator
 
 import pytest
-from prove.router_pool import WITHIN_S, router_of, shown, until
-from tests.e2e.chats import SAMPLED, Body, case, complete, prompt
-from tests.e2e.oracle import Oracle
 
-from cli.demo.api_client import Answer
-from libs.contracts.segue.v1 import router_pb2
+from cli.demo.admin_client import read_metric
+from cli.exactness import ReferenceModel
+from libs.contracts.segue.v1 import pool_pb2, router_pb2
+from tests.e2e.support import TIMEOUT_S, pool_status, random_prompt, run_segue, wait_for_pool
+from tests.e2e.workload import run_workload
 from tests.support.deployment import Deployment
-from tests.support.paths import REPO_ROOT
 
-HOWS: tuple[Body | None, ...] = (None, SAMPLED, None, SAMPLED)
-TOKENS = 400
-"""Of each stream: long enough to be still running when something is done in its midst."""
+pytestmark = pytest.mark.slow
 
 
-async def disturbed(deployment: Deployment, act: Any, seed: int) -> list[tuple[Answer, Answer]]:
-    """(undisturbed, disturbed) of several streams; `act` runs once, in mid-stream of all."""
-    prompts = [prompt(200 + 60 * n, seed=seed + n) for n in range(len(HOWS))]
-    alone = [await complete(deployment, ids, TOKENS, how) for ids, how in zip(prompts, HOWS, strict=True)]
-    begun = 0
-    everybody = asyncio.Event()
-
-    def watcher() -> Any:
-        async def on_pieces(pieces: int) -> None:
-            nonlocal begun
-            if pieces == 8:
-                begun += 1
-                if begun == len(HOWS):
-                    everybody.set()
-                    await act()
-
-        return on_pieces
-
-    together = await asyncio.gather(
-        *(complete(deployment, ids, TOKENS, how, watcher()) for ids, how in zip(prompts, HOWS, strict=True))
-    )
-    assert everybody.is_set()
-    return list(zip(alone, together, strict=True))
+def is_idle(pool: pool_pb2.PoolStatus) -> bool:
+    """Return whether the pool holds nothing for a request, and has only active tunnels of the current generation."""
+    current = all(writer.contour == "active" and writer.generation == pool.generation for writer in pool.writers)
+    return current and not (pool.routes or pool.bindings or pool.permits or pool.held)
 
 
-async def all_exact(oracle: Oracle, pairs: list[tuple[Answer, Answer]]) -> None:
-    for before, after in pairs:
-        assert after.served.token_ids == before.served.token_ids and after.text == before.text
-    cases = [case(str(n), after, how) for n, ((_, after), how) in enumerate(zip(pairs, HOWS, strict=True))]
-    assert not await oracle.inexact(cases)
+async def swap_generation(deployment: Deployment) -> pool_pb2.PoolStatus:
+    """Replace every tunnel, and return the pool's state just after the new generation is committed."""
+    generation = (await pool_status(deployment)).generation
+    await deployment.admin.router.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
+    return await wait_for_pool(deployment, lambda pool: pool.generation > generation)
 
 
-@pytest.mark.parametrize("close", [False, True])
-async def test_a_swap_under_load_alters_no_stream(deployment: Deployment, oracle: Oracle, close: bool) -> None:
-    async with router_of(deployment) as router:
-        await router.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs={"close_covered": str(close)}), timeout=30)
-        first = await shown(router)
-        before = first.generation
+@pytest.fixture(params=[False, True], ids=["drain old tunnels", "close old tunnels"])
+async def close_covered(deployment: Deployment, request: pytest.FixtureRequest) -> AsyncIterator[bool]:
+    """Run a test with both values of the policy that decides what happens to the previous generation's tunnels."""
 
-        async def swap() -> None:
-            await router.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=30)
-            await until(router, lambda pool: pool.generation > before)
+    async def set_policy(value: bool) -> None:
+        change = router_pb2.SetPoolPolicyRequest(knobs={"close_covered": str(value)})
+        await deployment.admin.router.SetPoolPolicy(change, timeout=TIMEOUT_S)
 
-        pairs = await disturbed(deployment, swap, seed=5_000 + 100 * close)
-        await router.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs={"close_covered": "false"}), timeout=30)
-        retired = (await shown(router)).counters.route_ends["retired"] - first.counters.route_ends["retired"]
-    await all_exact(oracle, pairs)
-    resumed = sum(after.served.attempts > 1 for _, after in pairs)
-    assert resumed == retired and (resumed > 0) == close, f"{retired} routes retired, {resumed} streams resumed"
+    assert (await pool_status(deployment)).policy["close_covered"] == "false"
+    await set_policy(request.param)
+    yield request.param
+    await set_policy(False)
 
 
-async def test_a_worker_drained_at_the_router_finishes_what_it_runs_and_gets_nothing_new(
-    deployment: Deployment, oracle: Oracle
+async def test_generation_swaps_alter_no_stream(
+    deployment: Deployment, reference: ReferenceModel, close_covered: bool, soak: bool
 ) -> None:
-    name = sorted(deployment.cluster.workers)[0]
-    async with router_of(deployment) as router:
+    async def count_resumes() -> float:
+        return await read_metric(
+            deployment.http, deployment.cluster.metrics_urls["router"], "segue_router_resumes_total"
+        )
 
-        async def drain() -> None:
-            await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name), timeout=30)
+    for round_index in range(6 if soak else 1):
+        before, resumes_before = await wait_for_pool(deployment, is_idle), await count_resumes()
+        async with run_workload(deployment, reference, seed=200 + round_index, max_tokens=400) as workload:
+            busy_tunnels = {writer.id for writer in (await pool_status(deployment)).writers if writer.routes}
+            committed = await swap_generation(deployment)
+            await workload.advance()
+            await swap_generation(deployment)
+        after = await wait_for_pool(deployment, is_idle)
 
-        before = (await shown(router)).counters.route_ends["retired"]
-        pairs = await disturbed(deployment, drain, seed=6_000)
-        assert (await shown(router)).counters.route_ends["retired"] == before
-        late = await asyncio.gather(*(complete(deployment, prompt(60, seed=6_100 + n), 8) for n in range(6)))
-        assert name not in {answer.served.worker for answer in late}
-        await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name, resume=True), timeout=30)
-        await until(router, lambda pool: all(one.active for one in pool.endpoints))
-    await all_exact(oracle, pairs)
+        removals = Counter(after.counters.removals) - Counter(before.counters.removals)
+        closed_routes = after.counters.route_ends["retired"] - before.counters.route_ends["retired"]
+        resumes = await count_resumes() - resumes_before
+        resumed_streams = sum(stream.served["attempts"] > 1 for stream in workload.results)
+        assert busy_tunnels and not removals.keys() & {"deadline", "threshold", "lost"}
+        if close_covered:
+            # A stream that has just reached its stop string is not resumed.
+            stoppable = sum("stop" in stream.fields for stream in workload.streams)
+            assert resumed_streams > 0 and closed_routes - stoppable <= resumes <= closed_routes
+            assert removals["at-once"] >= len(busy_tunnels)
+        else:
+            assert busy_tunnels & {writer.id for writer in committed.writers if writer.contour == "draining"}
+            assert (closed_routes, resumes, resumed_streams, removals["at-once"]) == (0, 0, 0, 0)
+            assert removals["emptied"] >= len(busy_tunnels)
 
 
-async def top(deployment: Deployment, *arguments: str) -> tuple[int, str, str]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "top", "--router", deployment.cluster.router_target, *arguments, cwd=REPO_ROOT,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    async with asyncio.timeout(WITHIN_S):
-        out, err = await process.communicate()
-    return process.returncode or 0, out.decode(), err.decode()
+async def test_drained_endpoint_finishes_its_streams_and_gets_no_new_ones(
+    deployment: Deployment, reference: ReferenceModel
+) -> None:
+    router = deployment.admin.router
+    closed_routes = (await pool_status(deployment)).counters.route_ends["retired"]
+    try:
+        async with run_workload(deployment, reference, seed=300):
+            name = (await deployment.admin.busiest_worker()).name
+            await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name), timeout=TIMEOUT_S)
+        assert (await pool_status(deployment)).counters.route_ends["retired"] == closed_routes
+        later = await asyncio.gather(*(deployment.api.complete(random_prompt(60, seed=6_100 + n), 8) for n in range(6)))
+        assert name not in {answer.served.worker for answer in later}
+    finally:
+        for name in deployment.cluster.workers:
+            await router.DrainEndpoint(router_pb2.DrainEndpointRequest(worker=name, resume=True), timeout=TIMEOUT_S)
+    await wait_for_pool(deployment, lambda pool: all(endpoint.active for endpoint in pool.endpoints))
 
 
-async def test_top_shows_the_tunnels(deployment: Deployment) -> None:
-    code, text, _ = await top(deployment, "--json")
-    found = json.loads(text)
-    assert code == 0 and found["readiness"] == "ready"
-    assert {one["worker"] for one in found["endpoints"]} == set(deployment.cluster.workers)
-    code, text, _ = await top(deployment, "--once")
-    assert code == 0 and "generation" in text
-    for name in deployment.cluster.workers:
-        assert name in text
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "cli", "top", "--router", "127.0.0.1:1", "--once", cwd=REPO_ROOT,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    async with asyncio.timeout(WITHIN_S):
-        _, err = await process.communicate()
-    assert process.returncode == 1 and b"router at 127.0.0.1:1" in err and b"Traceback" not in err
+async def test_top_shows_every_worker(deployment: Deployment) -> None:
+    await wait_for_pool(deployment, lambda pool: pool.readiness == "ready")
+    status = json.loads((await run_segue(deployment, "top", "--json")).stdout)
+    assert status["readiness"] == "ready"
+    assert {endpoint["worker"] for endpoint in status["endpoints"]} == set(deployment.cluster.workers)
+    table = await run_segue(deployment, "top", "--once")
+    assert table.code == 0 and all(word in table.stdout for word in ("generation", *deployment.cluster.workers))
+
+    unreachable = await run_segue(deployment, "top", "--router", "127.0.0.1:1", "--once")
+    assert unreachable.code == 1 and "router at 127.0.0.1:1" in unreachable.stderr
+    assert "Traceback" not in unreachable.stderr

@@ -10,6 +10,8 @@ import pytest
 from cli.embedded.models import DEMO_MODEL
 from tests.support.deployment import RELAXED_WORKER_SETTINGS, Deployment, deploy
 
+pytestmark = pytest.mark.slow
+
 # A three-token title, then ". The tide comes in and the tide goes out" repeated.
 PROMPT = ([25520, 10803, 1993] + [30, 378, 17662, 2216, 281, 284, 260, 17662, 3935, 578] * 26)[:256]
 

@@ -1,135 +1,89 @@
-"""kill -9 of workers: streams go on token for token, and nothing that was durable is computed again."""
+"""Streams continue, token for token, after kill -9 of their worker or router."""
 
 from __future__ import annotations
 
-import asyncio
+import signal
 
-from tests.e2e.chats import SAMPLED, Body, case, complete, prompt, worker_of
-from tests.e2e.oracle import Oracle
+import pytest
 
-from cli.demo.admin_client import describe
-from cli.demo.api_client import Answer
-from cli.demo.scenario import demo_text
-from tests.support.deployment import Deployment
-
-PAGE_TOKENS = 16
-HISTORY = 2_064
-"""Processed tokens: whole chunks and 16 more, so that little may be cheaper to compute than to fetch."""
-STREAMS: dict[str, Body | None] = {
-    "greedy": None,
-    "sampled": SAMPLED,
-    "penalised": {"temperature": 0, "frequency_penalty": 0.5, "presence_penalty": 0.25},
-    "sampled and penalised": {**SAMPLED, "frequency_penalty": 0.25, "seed": 2**64 - 1},
-}
+from cli.demo.admin_client import read_metric
+from cli.embedded.children import Child
+from cli.exactness import ReferenceModel
+from libs.contracts.segue.v1 import catalog_pb2
+from tests.e2e.support import deploy_tiny, print_log, random_prompt, recorded_attempts
+from tests.e2e.workload import run_workload
+from tests.support.deployment import Deployment, deploy
+from tests.support.router_client import NotCompletedError, Tenant, generate
+from tests.support.streams import record_stream
 
 
-async def test_streams_go_on_at_another_worker_with_the_same_tokens(deployment: Deployment, oracle: Oracle) -> None:
-    """Several at once, of all kinds: both the worker's loss and the resumption meet lanes that are busy."""
-    prompts = {name: prompt(300 + 40 * n, seed=n) for n, name in enumerate(STREAMS)}
-    undisturbed = {name: await complete(deployment, prompts[name], 240, how) for name, how in STREAMS.items()}
-    killing = False
-
-    async def kill_the_busiest(pieces: int) -> None:
-        nonlocal killing
-        if pieces < 24 or killing:
-            return
-        killing = True
-        busy = {name: len((await describe(one.target)).assignments) for name, one in deployment.cluster.workers.items()}
-        deployment.cluster.workers[max(busy, key=busy.__getitem__)].child.kill()
-
-    async with asyncio.TaskGroup() as group:
-        tasks = {
-            name: group.create_task(complete(deployment, prompts[name], 240, how, kill_the_busiest))
-            for name, how in STREAMS.items()
-        }
-    answers = {name: task.result() for name, task in tasks.items()}
-    moved = [name for name, answer in answers.items() if len(set(answer.served.workers)) == 2]
-    assert moved, "the kill came too late to break a stream"
-    for served in (answers[name].served for name in moved):
-        first, resumed = served.attempt_details[0], served.attempt_details[-1]
-        assert (first.tier, first.predicted_ttft_ms) == (served.tier, served.predicted_ttft_ms)
-        assert resumed.worker == served.worker and resumed.resumed_at > first.resumed_at == 0
-        assert resumed.cached_tokens + resumed.computed_tokens == served.prompt_tokens + resumed.resumed_at
-    for name, answer in answers.items():
-        assert answer.served.token_ids == undisturbed[name].served.token_ids, name
-        assert answer.text == undisturbed[name].text, name
-        assert answer.finish_reason == undisturbed[name].finish_reason, name
-        assert answer.served.prompt_tokens == len(prompts[name]), "usage is the request's, not the last attempt's"
-    assert not await oracle.inexact([case(name, answer, STREAMS[name]) for name, answer in answers.items()])
+async def kill(child: Child) -> None:
+    child.kill()
+    await child.wait_crashed()
+    assert child.exit_code == -signal.SIGKILL
 
 
-async def test_a_chat_goes_on_from_the_object_store_and_from_the_disk_of_a_worker_that_returned(
-    fresh: Deployment, oracle: Oracle
-) -> None:
-    first = await complete(fresh, prompt(HISTORY - 31, seed=77), 32)
-    assert len(first.processed) == HISTORY
-    home = worker_of(fresh, first)
-    node = (await describe(home.target)).endpoint.volume_id
-    await fresh.facts.durable(first.processed, node=node)
-    other = next(worker for worker in fresh.cluster.workers.values() if worker is not home)
-
-    home.child.kill()
-    await home.child.wait_crashed()
-    await fresh.facts.worker_gone(home.name)
-    second = await _next_turn(fresh, first, seed=1, new=744)
-    assert len(second.processed) == HISTORY + 3 * 256
-    assert second.served.worker == other.name
-    _restored(first, second, {"object"})
-    await fresh.facts.durable(second.processed)
-
-    back = await fresh.facts.worker_heard(home.name, newer_than=first.served.epoch)
-    assert back.heartbeat.node == node, "a chunk directory keeps its name over a crash"
-    other.child.kill()
-    await other.child.wait_crashed()
-    await fresh.facts.worker_gone(other.name)
-    # Its disk has the first turn; what the other one added is in the object store alone.
-    third = await _next_turn(fresh, second, seed=2)
-    assert third.served.worker == home.name and third.served.epoch > first.served.epoch
-    _restored(second, third, {"ssd", "object"})
-    again = await _next_turn(fresh, first, seed=3)
-    assert again.served.worker == home.name
-    assert not await oracle.inexact([case(str(n), answer) for n, answer in enumerate((first, second, third, again))])
+async def test_streams_resume_on_another_worker(deployment: Deployment, reference: ReferenceModel, soak: bool) -> None:
+    for seed in range(20 if soak else 1):
+        await deployment.wait_until_healthy()
+        async with run_workload(deployment, reference, seed) as workload:
+            await kill((await deployment.admin.busiest_worker()).child)
+        moved = [stream.served for stream in workload.results if len(set(stream.served["workers"])) == 2]
+        assert moved, "the kill interrupted no stream"
+        for served in moved:
+            first, resumed = served["attempt_details"][0], served["attempt_details"][-1]
+            assert (first["tier"], first["predicted_ttft_ms"]) == (served["tier"], served["predicted_ttft_ms"])
+            assert resumed["worker"] == served["worker"] and resumed["resumed_at"] > first["resumed_at"] == 0
+            assert (
+                resumed["cached_tokens"] + resumed["computed_tokens"] == served["prompt_tokens"] + resumed["resumed_at"]
+            )
 
 
-async def _next_turn(deployment: Deployment, before: Answer, seed: int, new: int = 19) -> Answer:
-    said = before.served.prompt_token_ids + before.served.token_ids
-    return await complete(deployment, said + prompt(new + 1, seed)[1:], 24)
+@pytest.mark.slow
+async def test_streams_resume_when_the_only_router_restarts(deployment: Deployment, reference: ReferenceModel) -> None:
+    async with run_workload(deployment, reference, seed=100) as workload:
+        await kill(deployment.cluster.routers[0])
+    assert any(stream.served["routers"] >= 2 for stream in workload.results)
 
 
-def _restored(before: Answer, after: Answer, tiers: set[str]) -> None:
-    served = after.served
-    new = served.prompt_tokens - len(before.processed)
-    assert set(served.restored_by_tier) == tiers, served.restored_by_tier
-    assert served.computed_tokens <= new + PAGE_TOKENS, f"{served.computed_tokens} computed for {new} new ones"
-    assert served.cached_tokens + served.computed_tokens == served.prompt_tokens
-    assert sum(share.tokens for share in served.restored_by_tier.values()) == served.restored_tokens
-    assert all(share.bytes > 0 for share in served.restored_by_tier.values())
+@pytest.mark.slow
+async def test_streams_resume_through_another_router(reference: ReferenceModel, soak: bool) -> None:
+    async with deploy_tiny(workers=2 if soak else 1, routers=2) as deployment:
+        cluster = deployment.cluster
+        for seed in range(20 if soak else 1):
+            async with run_workload(deployment, reference, seed) as workload:
+                loads = [
+                    await read_metric(deployment.http, url, "segue_router_active")
+                    for url in cluster.router_metrics_urls
+                ]
+                assert any(loads)
+                await kill(cluster.routers[loads.index(max(loads))])
+            assert any(stream.served["routers"] >= 2 for stream in workload.results)
+            await deployment.wait_until_healthy()
+        await deployment.assert_no_leaks()
 
 
-async def test_a_next_turn_that_comes_at_once_lands_where_the_state_is(deployment: Deployment) -> None:
-    """Agents do not pause between turns: the router must know what it has just been told of."""
-    missed = []
-    for seed in range(8):
-        first = await complete(deployment, prompt(600, seed=3_000 + seed), 8)
-        second = await _next_turn(deployment, first, seed)
-        new = second.served.prompt_tokens - len(first.processed)
-        if second.served.computed_tokens > new + PAGE_TOKENS:
-            missed.append((seed, first.served.worker, second.served.worker, second.served.computed_tokens))
-    assert not missed, missed
+@pytest.mark.slow
+async def test_prompt_that_crashes_two_workers_is_quarantined(soak: bool) -> None:
+    """Without the quarantine, resuming this request would take down every worker in turn."""
+    prefix, trigger, fields = random_prompt(300, seed=55), [401, 17, 402, 18, 403], {"max_tokens": 8}
+    settings = {"crash_on": ",".join(map(str, trigger)), "kv_cache_bytes": "64MiB"}
+    async with deploy(
+        "tiny", echo=not soak, workers=3, worker_settings=settings, restart=False, sink=print_log
+    ) as deployment:
+        failed = await record_stream(deployment, prefix + trigger, fields)
+        assert failed.status == 500 and failed.request_id and failed.request_id in failed.errors[0]
+        attempts = await recorded_attempts(deployment, failed.request_id, at_least=2)
+        lost = {catalog_pb2.ATTEMPT_OUTCOME_WORKER_LOST, catalog_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED}
+        assert len(attempts) == 2 and {attempt.outcome for attempt in attempts} <= lost
 
+        repeated = await record_stream(deployment, prefix + trigger, fields)
+        assert repeated.status == 400 and "quarantined" in repeated.errors[0]
+        other_tenant = Tenant("another", deployment.cluster.tenant_secret)
+        with pytest.raises(NotCompletedError, match="quarantined"):
+            await generate(deployment.admin.router, deployment.model, other_tenant, prefix + trigger)
 
-async def test_the_next_turn_of_a_chat_is_resident_and_exact(deployment: Deployment, oracle: Oracle) -> None:
-    """Through the chat template and the turn memo: the ids that were generated are what the next prompt holds."""
-    words = " ".join(demo_text().split()[:300])
-    messages = [{"role": "user", "content": words}]
-    first = await deployment.api.chat(messages, 24)
-    await deployment.admin.wait_until_durable(first.processed)
-    messages += [{"role": "assistant", "content": first.text}, {"role": "user", "content": "And then?"}]
-    second = await deployment.api.chat(messages, 24)
-    whole = first.served.prompt_token_ids + first.served.token_ids
-    spliced = second.served.prompt_token_ids[: len(whole)] == whole
-    # A model of random weights may end its answer with white space, which the template trims: a miss, never a mistake.
-    if first.text == first.text.strip():
-        assert spliced
-        assert second.served.computed_tokens <= second.served.prompt_tokens - len(first.processed) + PAGE_TOKENS
-    assert not await oracle.inexact([case("first", first), case("second", second)])
+        harmless = await record_stream(deployment, [*prefix, 7, 7, 7], fields)
+        harmless.assert_complete()
+        for name, worker in deployment.cluster.workers.items():
+            assert worker.child.exit_code == (None if name == harmless.served["worker"] else -signal.SIGKILL)
