@@ -1,8 +1,7 @@
-"""Render the Kubernetes base and every overlay, validate them strictly, and check that they fit together.
+"""Validate the Kubernetes base and every overlay without a cluster. Run it as `python -m k8s.check`.
 
-Three looks at each rendering: does kustomize take it, does every object follow the schema of its kind with no field
-that the schema does not know, and do the objects fit each other and the services' settings (k8s/rules.py).
-Needs no cluster.
+Each folder is rendered with kustomize, validated strictly against the Kubernetes schemas, and then checked with the
+cross-object rules in `rules.py`.
 """
 
 import subprocess
@@ -14,78 +13,74 @@ from typing import Any
 import kubernetes_validate
 import yaml
 
+from cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
+from k8s.rules import find_problems, object_name
+
 ROOT = Path(__file__).resolve().parent.parent
-if __name__ == "__main__":
-    # Started by its path, Python looks for modules beside it only.
-    sys.path.insert(0, str(ROOT))
-
-from cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find  # noqa: E402
-from k8s.rules import problems, title  # noqa: E402
-
-_RENDER_WITHIN_S = 60.0
+_RENDER_TIMEOUT_S = 60.0
 
 
 class RenderError(RuntimeError):
-    """kustomize refuses a folder; the text is its own."""
+    """kubectl is unavailable, or kustomize rejected a folder."""
 
 
 def folders(k8s: Path = ROOT / "k8s") -> list[Path]:
-    """The base, then the overlays by name."""
+    """Return the base folder, followed by all overlay folders."""
     return [k8s / "base", *sorted(path.parent for path in k8s.glob("overlays/*/kustomization.yaml"))]
 
 
 def render(folder: Path) -> list[dict[str, Any]]:
-    """Every object of a kustomize folder. Raises RenderError."""
+    """Return the manifests that kustomize builds from a folder, or raise RenderError."""
     try:
         kubectl = find(KUBECTL)
     except BinaryNotFoundError as error:
         raise RenderError(str(error)) from None
-    done = subprocess.run(
-        [kubectl, "kustomize", str(folder)], capture_output=True, text=True, timeout=_RENDER_WITHIN_S, check=False
+    result = subprocess.run(
+        [kubectl, "kustomize", str(folder)], capture_output=True, text=True, timeout=_RENDER_TIMEOUT_S, check=False
     )
-    if done.returncode:
-        raise RenderError(f"{folder.name} cannot be rendered: {done.stderr.strip()}")
+    if result.returncode:
+        raise RenderError(f"{folder.name} cannot be rendered: {result.stderr.strip()}")
     # The C loader is ten times as fast.
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-    return [one for one in yaml.load_all(done.stdout, Loader=loader) if one]
+    return [manifest for manifest in yaml.load_all(result.stdout, Loader=loader) if manifest]
 
 
 def schema_problems(objects: list[dict[str, Any]]) -> list[str]:
-    """What the schemas of the newest Kubernetes version that is known here have against the objects."""
-    found = []
+    """Validate manifests against the newest Kubernetes schemas available. Unknown fields are errors."""
+    messages = []
     version = kubernetes_validate.latest_version()
-    for one in objects:
+    for manifest in objects:
         try:
-            kubernetes_validate.validate(one, version, strict=True)
+            kubernetes_validate.validate(manifest, version, strict=True)
         except kubernetes_validate.ValidationError as error:
-            found.append(f"{title(one)}: {'.'.join(map(str, error.path))}: {error.message}")
+            messages.append(f"{object_name(manifest)}: {'.'.join(map(str, error.path))}: {error.message}")
         except kubernetes_validate.SchemaNotFoundError as error:
-            found.append(f"{title(one)}: {error.message}")
-    return found
+            messages.append(f"{object_name(manifest)}: {error.message}")
+    return messages
 
 
 def check(folder: Path) -> tuple[int, list[str]]:
-    """Number of objects and everything that is wrong with them."""
+    """Return the number of objects in a kustomize folder, and their problems."""
     try:
         objects = render(folder)
     except RenderError as error:
         return 0, [str(error)]
-    broken = schema_problems(objects)
-    # An object that breaks its schema need not have what the rules look at.
-    return len(objects), broken or problems(objects)
+    schema_errors = schema_problems(objects)
+    # The rules assume valid manifests, so they run only if the schemas pass.
+    return len(objects), schema_errors or find_problems(objects)
 
 
 def main() -> int:
-    """Entry point: exit status 1 when anything is wrong."""
-    wrong = 0
+    """Print every folder's problems, and return the exit code."""
+    total = 0
     with ThreadPoolExecutor() as pool:
-        for folder, (count, found) in zip(folders(), pool.map(check, folders()), strict=True):
+        for folder, (count, messages) in zip(folders(), pool.map(check, folders()), strict=True):
             name = folder.relative_to(ROOT)
-            print(f"{name}: {count} objects, {len(found) or 'no'} problem{'s' if len(found) != 1 else ''}")
-            for problem in found:
+            print(f"{name}: {count} objects, {len(messages) or 'no'} problem{'s' if len(messages) != 1 else ''}")
+            for problem in messages:
                 print(f"  {problem}")
-            wrong += len(found)
-    return 1 if wrong else 0
+            total += len(messages)
+    return 1 if total else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""Generate `libs/contracts` from `protos/`, or check that it is current.
+"""Generate `libs/contracts` from the proto files. With `--check`, exit with 1 if it is out of date instead.
 
-`protoc` writes `from segue.v1 import …`; the code lives under `libs.contracts`, so the imports are rewritten, in `.py`
-and `.pyi` alike. Run as `python protos/generate.py` (write) or `python protos/generate.py --check` (exit 1 when stale).
+protoc writes `from segue.v1 import ...`, but the code lives under `libs.contracts`, so those imports are rewritten.
 """
 
 import filecmp
@@ -42,8 +41,8 @@ def generate(out: Path) -> None:
         (package / "__init__.py").write_text("")
 
 
-def stale(fresh: Path, current: Path) -> list[str]:
-    """Relative paths that differ between the two trees, either way."""
+def differing_files(fresh: Path, current: Path) -> list[str]:
+    """Return the relative paths of files that differ between the two trees or exist in only one."""
     names = {p.relative_to(fresh) for p in fresh.rglob("*.py*")}
     names |= {p.relative_to(current) for p in current.rglob("*.py*") if "__pycache__" not in p.parts}
     return sorted(
@@ -56,13 +55,12 @@ def stale(fresh: Path, current: Path) -> list[str]:
 
 
 def main() -> int:
-    """Entry point."""
     if "--check" in sys.argv[1:]:
         with tempfile.TemporaryDirectory() as scratch:
             generate(Path(scratch))
-            differing = stale(Path(scratch), CONTRACTS)
+            differing = differing_files(Path(scratch), CONTRACTS)
         if differing:
-            print("stale, run `make protos`:", *differing, sep="\n  ")
+            print("These generated files are out of date; run `make protos`:", *differing, sep="\n  ")
             return 1
         return 0
     CONTRACTS.mkdir(parents=True, exist_ok=True)

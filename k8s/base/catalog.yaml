@@ -1,4 +1,4 @@
-# The catalog: the only client of etcd. Stateless; any replica answers any call.
+# The catalog indexes stored KV cache and registers workers. Its state is in etcd, so any replica can serve any call.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -18,10 +18,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9100"
     spec:
-      # Longer than the delay and the grace of the ordered end: the process is never killed in the middle of it.
+      # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 75
       automountServiceAccountToken: false
-      # Service links would put SEGUE_… variables of Kubernetes' own into every pod.
+      # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -67,8 +67,8 @@ spec:
             limits:
               cpu: 1
               memory: 512Mi
-          # Ready or not is gRPC health; alive or not is whether the event loop answers: a pod that is not ready, because
-          # something it needs is away, must not be restarted for it.
+          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # dependency does not get this pod restarted.
           startupProbe:
             grpc:
               port: 7000

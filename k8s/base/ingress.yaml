@@ -1,4 +1,4 @@
-# The OpenAI API over HTTP. Put your own Ingress, Gateway or load balancer with TLS before the Service.
+# The ingress serves the OpenAI-compatible API over plain HTTP. Terminate TLS in front of its Service.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -18,10 +18,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9100"
     spec:
-      # Longer than the delay and the grace of the ordered end: the process is never killed in the middle of it.
+      # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 350
       automountServiceAccountToken: false
-      # Service links would put SEGUE_… variables of Kubernetes' own into every pod.
+      # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -39,7 +39,7 @@ spec:
             matchLabels:
               app.kubernetes.io/name: segue-ingress
       initContainers:
-        # A worker puts the model on the shared volume, whole or not at all. Wait instead of failing again and again.
+        # Wait, instead of crash-looping, until a worker has downloaded the model to the shared volume.
         - name: await-tokenizer
           image: segue-ingress:0.0.1
           envFrom:
@@ -95,7 +95,7 @@ spec:
             limits:
               cpu: 2
               memory: 1Gi
-          # Ready: a router is connected and a model is served.
+          # The ingress is ready once a router is connected and a model is served.
           startupProbe:
             httpGet:
               path: /healthz

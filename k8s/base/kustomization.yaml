@@ -1,4 +1,4 @@
-# Catalog, routers, ingresses and workers. To be given: etcd, an S3 store and two Secrets; see docs/deploy.md.
+# Segue's four services. You provide etcd, an S3 store and two Secrets; see docs/deploy.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: segue

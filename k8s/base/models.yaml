@@ -1,5 +1,5 @@
-# Model folders: written by the workers (a model is downloaded or converted once), read by the ingresses (the
-# tokenizer). Workers on several nodes need a storage class that mounts it on all of them.
+# Workers download models to this volume, and ingresses read the tokenizers from it.
+# On a cluster with several nodes, it needs a storage class that supports ReadWriteMany.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

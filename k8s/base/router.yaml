@@ -1,4 +1,4 @@
-# Routers: advisory, without durable state. An ingress has a tunnel to each.
+# Routers choose a worker for each request. They keep no durable state.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -18,10 +18,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9100"
     spec:
-      # Longer than the delay and the grace of the ordered end: the process is never killed in the middle of it.
+      # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 105
       automountServiceAccountToken: false
-      # Service links would put SEGUE_… variables of Kubernetes' own into every pod.
+      # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -56,9 +56,9 @@ spec:
             limits:
               cpu: 2
               memory: 1Gi
-          # Ready or not is gRPC health; alive or not is whether the event loop answers: a pod that is not ready, because
-          # something it needs is away, must not be restarted for it.
-          # The same holds for the start: the first workers may take long to load their models.
+          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # dependency does not get this pod restarted.
+          # The startup probe also uses /healthz, because a router is not ready until a worker has loaded its model.
           startupProbe:
             httpGet:
               path: /healthz
@@ -91,8 +91,8 @@ spec:
           emptyDir:
             sizeLimit: 64Mi
 ---
-# Headless: through a virtual address HTTP/2 would pin an ingress to one router. A router that has lost its workers is not
-# ready, and the one who holds requests until they are back: ingresses find it all the same.
+# Ingresses connect to every router through this headless Service; a virtual IP would pin HTTP/2 to one of them.
+# Unready routers are published too, because a router without workers holds requests until the workers return.
 apiVersion: v1
 kind: Service
 metadata:
@@ -110,7 +110,7 @@ spec:
       targetPort: grpc
       appProtocol: kubernetes.io/h2c
 ---
-# For people with grpcurl.
+# A single address for debugging with grpcurl or `segue top`.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# Workers: one device each. A StatefulSet, so that a worker comes back with its name and its chunk directory.
+# Each worker serves one model on one device. As a StatefulSet pod, it keeps its id and its SSD cache across restarts.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,7 +9,7 @@ spec:
   replicas: 2
   serviceName: segue-workers
   podManagementPolicy: Parallel
-  # Chunks of a worker that was scaled away stay usable when it returns.
+  # Keep the SSD caches after scaling down, so that they are warm after scaling up again.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -24,10 +24,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9100"
     spec:
-      # Longer than the delay and the grace of the ordered end: the process is never killed in the middle of it.
+      # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 180
       automountServiceAccountToken: false
-      # Service links would put SEGUE_… variables of Kubernetes' own into every pod.
+      # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -59,7 +59,7 @@ spec:
             # Downloads go to the shared volume, where ingresses read the tokenizer and restarted workers find them.
             - name: HF_HOME
               value: /models/huggingface
-            # The pod's name outlives the pod; its chunk directory is known by a UUID stored inside it.
+            # The pod name is stable across restarts, as a worker id must be.
             - name: SEGUE_WORKER_WORKER_ID
               valueFrom:
                 fieldRef:
@@ -68,10 +68,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            # The address and not a name: a restarted pod is reached without waiting for DNS. On IPv6: [$(POD_IP)]:7000.
+            # Advertising the IP avoids waiting for DNS after a restart. With IPv6, use [$(POD_IP)]:7000.
             - name: SEGUE_WORKER_ADVERTISE
               value: $(POD_IP):7000
-            # Kubernetes 1.35 copies it from the node; empty, and so unset, before.
+            # Kubernetes 1.35 and later copy this label from the node. On older versions the zone stays unset.
             - name: SEGUE_WORKER_ZONE
               valueFrom:
                 fieldRef:
@@ -93,9 +93,9 @@ spec:
             limits:
               cpu: 4
               memory: 6Gi
-          # Half an hour for fetching or converting, loading and warming up a model.
-          # Ready or not is gRPC health; alive or not is whether the event loop answers: a pod that is not ready, because
-          # something it needs is away, must not be restarted for it.
+          # The startup probe allows half an hour to download, load and warm up the model.
+          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # dependency does not get this pod restarted.
           startupProbe:
             grpc:
               port: 7000
@@ -142,7 +142,7 @@ spec:
           requests:
             storage: 20Gi
 ---
-# Headless: gives each worker a name, such as segue-worker-0.segue-workers, draining or not.
+# Gives each worker a DNS name, such as segue-worker-0.segue-workers, even while it drains.
 apiVersion: v1
 kind: Service
 metadata:

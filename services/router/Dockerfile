@@ -1,14 +1,14 @@
-# The router: candidates, offers, attempts, resumes. No torch. Built from the repository's root:
+# Image of the router service. Build it from the repository root:
 #   docker build -f services/router/Dockerfile -t segue-router:0.0.1 .
 FROM python:3.11-slim AS build
 WORKDIR /src
 RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY pyproject.toml requirements.lock ./
-# What changes seldom first: exact versions of this service's extra alone.
+# Install only this service's locked dependencies, before the source, so that the layer stays cached.
 RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-    print(*p['dependencies'], *p['optional-dependencies']['router'], sep='\n')" > wanted.txt \
-    && pip install -c requirements.lock -r wanted.txt
+    print(*p['dependencies'], *p['optional-dependencies']['router'], sep='\n')" > requirements.txt \
+    && pip install -c requirements.lock -r requirements.txt
 COPY README.md LICENSE ./
 COPY libs libs
 COPY services/__init__.py services/__init__.py
@@ -22,6 +22,6 @@ ENV SEGUE_ROUTER_LISTEN=0.0.0.0:7000 SEGUE_ROUTER_METRICS_LISTEN=0.0.0.0:9100 SE
 USER 65532:65532
 WORKDIR /tmp
 EXPOSE 7000 9100
-# Python itself is process 1: SIGTERM begins the ordered end. Probes are Kubernetes'.
+# Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE
 ENTRYPOINT ["python", "-m", "services.router"]

@@ -1,4 +1,4 @@
-# A worker: one model on one device. Built from the repository's root:
+# Image of the worker service. Build it from the repository root:
 #   docker build -f services/worker/Dockerfile -t segue-worker:0.0.1 .
 # For NVIDIA GPUs: --build-arg TORCH=cuda -t segue-worker-cuda:0.0.1 (several GB; the driver comes from the node).
 FROM python:3.11-slim AS build
@@ -13,10 +13,10 @@ RUN case "$TORCH" in \
       cuda) pip install -c requirements.lock torch ;; \
       *) echo "TORCH is cpu or cuda, not $TORCH" >&2; exit 1 ;; \
     esac
-# What changes seldom first: exact versions of this service's extra alone.
+# Install only this service's locked dependencies, before the source, so that the layer stays cached.
 RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-    print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" > wanted.txt \
-    && pip install -c requirements.lock -r wanted.txt
+    print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" > requirements.txt \
+    && pip install -c requirements.lock -r requirements.txt
 COPY README.md LICENSE ./
 COPY libs libs
 COPY services/__init__.py services/__init__.py
@@ -26,12 +26,12 @@ RUN pip install --no-deps . && pip check
 FROM python:3.11-slim
 COPY --from=build /venv /venv
 ENV PATH=/venv/bin:$PATH HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
-# LOGNAME: libraries ask for the user's name, and the uid has none.
+# Some libraries look up the user name, and this uid has no passwd entry.
 ENV LOGNAME=segue
 ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json
 USER 65532:65532
 WORKDIR /tmp
 EXPOSE 7000 9100
-# Python itself is process 1: SIGTERM begins the ordered end. Probes are Kubernetes'.
+# Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE
 ENTRYPOINT ["python", "-m", "services.worker"]

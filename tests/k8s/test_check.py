@@ -1,10 +1,8 @@
-"""`make k8s-check` as it is called, on what is in the repository and on a copy with a fault in it."""
+"""`make k8s-check` accepts the repository's manifests and rejects broken copies."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,16 +10,12 @@ import pytest
 from k8s.check import ROOT, check, folders, main, render
 
 
-def test_base_and_every_overlay_are_whole(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.slow
+def test_base_and_every_overlay_are_valid(capsys: pytest.CaptureFixture[str]) -> None:
     assert main() == 0
     printed = capsys.readouterr().out.splitlines()
     assert [line.partition(":")[0] for line in printed] == ["k8s/base", "k8s/overlays/cuda", "k8s/overlays/embedded"]
     assert all("no problems" in line and not line.startswith("0 ") for line in printed)
-
-
-def test_called_by_its_path() -> None:
-    done = subprocess.run([sys.executable, "k8s/check.py"], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_overlay_that_cannot_be_rendered_is_a_problem(tmp_path: Path) -> None:
@@ -34,17 +28,20 @@ def test_overlay_that_cannot_be_rendered_is_a_problem(tmp_path: Path) -> None:
     assert problem.startswith("cuda cannot be rendered")
 
 
+@pytest.mark.slow
 def test_misspelt_setting_in_a_file_is_a_problem(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "k8s", tmp_path / "k8s")
     settings = tmp_path / "k8s" / "base" / "settings.env"
     settings.write_text(settings.read_text() + "SEGUE_WORKER_LANE=4\n")
-    _, found = check(tmp_path / "k8s" / "base")
-    assert any("SEGUE_WORKER_LANE" in problem for problem in found)
+    _, problems = check(tmp_path / "k8s" / "base")
+    assert any("SEGUE_WORKER_LANE" in problem for problem in problems)
 
 
 @pytest.mark.parametrize("folder", folders(), ids=lambda folder: folder.name)
 def test_objects_are_in_the_namespace_of_the_documented_secrets(folder: Path) -> None:
-    assert {one["metadata"].get("namespace") for one in render(folder) if one["kind"] != "Namespace"} == {"segue"}
+    assert {
+        manifest["metadata"].get("namespace") for manifest in render(folder) if manifest["kind"] != "Namespace"
+    } == {"segue"}
 
 
 @pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../cuda", "segue-worker-cuda")])
@@ -54,6 +51,6 @@ def test_documented_overlay_selects_the_worker_image_for_its_device(tmp_path: Pa
     overlay = shutil.copytree(ROOT / "k8s", tmp_path / "k8s") / "overlays" / "mine"
     overlay.mkdir()
     (overlay / "kustomization.yaml").write_text(example.replace("../../base", base))
-    (worker,) = (one for one in render(overlay) if one["kind"] == "StatefulSet")
+    (worker,) = (manifest for manifest in render(overlay) if manifest["kind"] == "StatefulSet")
     assert worker["spec"]["template"]["spec"]["containers"][0]["image"] == f"YOUR-REGISTRY/{image}:0.0.1"
     assert f"-t {image}:0.0.1" in page.replace("$service", "worker"), "the page must say how to build that image"

@@ -1,4 +1,4 @@
-# Workers on NVIDIA GPUs, one each. The image is built with TORCH=cuda, the nodes run NVIDIA's device plugin.
+# Gives each worker one NVIDIA GPU. Requires the image built with TORCH=cuda, and NVIDIA's device plugin.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -12,7 +12,7 @@ configMapGenerator:
     behavior: merge
     literals:
       - SEGUE_WORKER_DEVICE=cuda
-      # What is left of the device's memory beside weights and activations: set it for your device and model.
+      # Set this to the GPU memory that your model's weights and activations leave free.
       - SEGUE_WORKER_KV_CACHE_BYTES=8GiB
       - SEGUE_WORKER_LANES=32
       - SEGUE_WORKER_MAX_NUM_BATCHED_TOKENS=2048

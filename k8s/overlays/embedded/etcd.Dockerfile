@@ -2,7 +2,7 @@
 #   docker build -f k8s/overlays/embedded/etcd.Dockerfile -t segue-etcd:3.4.23 k8s/overlays/embedded
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install -y --no-install-recommends etcd-server && rm -rf /var/lib/apt/lists/*
-# etcd 3.4 starts on arm64 only when told to; elsewhere it ignores this.
+# etcd 3.4 refuses to start on arm64 without this variable, and ignores it on amd64.
 ENV ETCD_UNSUPPORTED_ARCH=arm64
 USER 65532:65532
 EXPOSE 2379

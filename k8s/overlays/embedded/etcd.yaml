@@ -1,4 +1,4 @@
-# One etcd member. Facts survive its restarts; while it is away serving goes on from what services know.
+# A single etcd member. While it is unavailable, services keep serving from their cached view of the cluster.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -38,7 +38,7 @@ spec:
             - --data-dir=/data/etcd
             - --listen-client-urls=http://0.0.0.0:2379
             - --advertise-client-urls=http://segue-etcd:2379
-            # One member: peers have nothing to reach.
+            # There are no peers, so the peer port stays on loopback.
             - --listen-peer-urls=http://127.0.0.1:2380
             - --initial-advertise-peer-urls=http://127.0.0.1:2380
             - --initial-cluster=segue-etcd-0=http://127.0.0.1:2380

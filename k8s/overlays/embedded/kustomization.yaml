@@ -1,5 +1,5 @@
-# A whole cluster for trying out, etcd and MinIO included, each a single member: no high availability. The two Secrets
-# come first; see docs/deploy.md.
+# A self-contained trial deployment with one etcd member and one MinIO server, and so without high availability.
+# Create the two Secrets first; see docs/deploy.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: segue
@@ -21,7 +21,7 @@ configMapGenerator:
       - SEGUE_WORKER_S3_ENDPOINT=http://segue-minio:9000
       - SEGUE_WORKER_THREADS=2
 patches:
-  # A volume of one node: what single-node clusters can give. It keeps workers and ingresses on that node.
+  # Single-node clusters rarely support ReadWriteMany. This keeps workers and ingresses on one node.
   - target:
       kind: PersistentVolumeClaim
       name: segue-models
