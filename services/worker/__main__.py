@@ -1,4 +1,4 @@
-"""`python -m services.worker`."""
+"""Entry point for `python -m services.worker`."""
 
 from libs.service.lifecycle import main
 from services.worker.server import build

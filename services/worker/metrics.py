@@ -1,116 +1,94 @@
-"""What the worker counts, for /metrics: read from the parts that own the numbers, at scrape time."""
+"""Prometheus metrics for the worker's load and KV cache, read at scrape time. Storage exports its own counters."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from libs.counters import gauge
 from libs.service.metrics import Metrics
 from services.worker.worker import Worker
 
 
-def _gauge(about: str) -> int:
-    found: int = field(default=0, metadata={"help": about, "kind": "gauge"})
-    return found
-
-
 @dataclass
 class PageGauges:
-    """Pages of one layer group by state."""
+    """KV cache pages of one layer group, by state."""
 
-    capacity: int = _gauge("Pages the device holds")
-    free: int = _gauge("Free pages")
-    reserved: int = _gauge("Pages promised to an assignment and not yet filled")
-    loading: int = _gauge("Pages being filled by a restore")
-    resident: int = _gauge("Pages that hold attention state")
-    evicting: int = _gauge("Pages that lost their route and are still being read")
-    evictable: int = _gauge("Resident pages that could be evicted now")
+    capacity: int = gauge("Total KV cache pages on the device")
+    free: int = gauge("Unused pages")
+    reserved: int = gauge("Pages reserved for a request and not yet filled")
+    loading: int = gauge("Pages being filled by a restore")
+    resident: int = gauge("Pages that hold computed KV cache")
+    evicting: int = gauge("Evicted pages that a copy is still reading")
+    evictable: int = gauge("Resident pages that no request is using")
 
 
 @dataclass
 class LoadGauges:
-    """What is under way."""
+    """The worker's current requests and connections."""
 
-    active: int = _gauge("Assignments under way")
-    decoding: int = _gauge("Assignments decoding")
-    waiting: int = _gauge("Assignments waiting for a lane")
-    parked: int = _gauge("Of them, waiting for a prefix that another one is computing")
-    queue_seconds: float = _gauge("Predicted wait of a new assignment for a lane")
-    tunnels: int = _gauge("Tunnels of routers")
-    registered: int = _gauge("1 while the worker's lease in the catalog holds, as far as it knows")
-
-
-def export(metrics: Metrics, worker: Worker) -> None:
-    """Exports everything the worker counts."""
-
-    def pages() -> Iterable[tuple[Sequence[str], PageGauges]]:
-        for name, found in worker.engine.pool.pages().items():
-            yield (
-                (name,),
-                PageGauges(
-                    found.total,
-                    found.free,
-                    found.reserved,
-                    found.loading,
-                    found.resident,
-                    found.evicting,
-                    found.evictable,
-                ),
-            )
-
-    def load() -> Iterable[tuple[Sequence[str], LoadGauges]]:
-        found = worker.interpreter.load()
-        tunnels = worker.attach.registry.snapshot().tunnels
-        listed = int(worker.registration.listed)
-        parked, queue_s = len(worker.interpreter.parking), found.queue_ms / 1_000
-        yield (), LoadGauges(found.active, found.decoding, found.waiting, parked, queue_s, tunnels, listed)
-
-    metrics.export_each("pages", PageGauges, pages, labels=("group",))
-    metrics.export_each("", LoadGauges, load)
-    metrics.registry.register(_Tallies(worker))
+    active: int = gauge("Accepted requests that have not ended")
+    decoding: int = gauge("Requests in the decode phase")
+    waiting: int = gauge("Requests waiting for a lane")
+    coalesced: int = gauge("Waiting requests whose prefix another request is computing")
+    queue_seconds: float = gauge("Predicted wait before a new request's prefill starts")
+    tunnels: int = gauge("Open tunnels from routers")
+    registered: int = gauge("1 while the worker holds an unexpired catalog lease")
 
 
-class _Tallies(Collector):
-    """Counters whose label values are only known when they happen."""
+def export_metrics(metrics: Metrics, worker: Worker) -> None:
+    """Add the worker's metrics to the service's registry."""
+    collector = _WorkerCollector(worker)
+    metrics.export_each("pages", PageGauges, collector.page_gauges, labels=("group",))
+    metrics.export_each("", LoadGauges, collector.load_gauges)
+    metrics.registry.register(collector)
 
+
+class _WorkerCollector(Collector):
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
-    def describe(self) -> Iterator[Metric]:
-        return iter(())
+    def page_gauges(self) -> Iterator[tuple[Sequence[str], PageGauges]]:
+        for group, pages in self._worker.engine.stats().pages.items():
+            gauges = PageGauges(
+                pages.total, pages.free, pages.reserved, pages.loading, pages.resident, pages.evicting, pages.evictable
+            )
+            yield (group,), gauges
+
+    def load_gauges(self) -> Iterator[tuple[Sequence[str], LoadGauges]]:
+        load = self._worker.observer.load()
+        gauges = LoadGauges(
+            active=load.active,
+            decoding=load.decoding,
+            waiting=load.waiting,
+            coalesced=self._worker.engine.stats().coalesced_jobs,
+            queue_seconds=load.queue_ms / 1e3,
+            tunnels=self._worker.attach.registry.snapshot().tunnels,
+            registered=int(self._worker.registration.registered),
+        )
+        yield (), gauges
 
     def collect(self) -> Iterator[Metric]:
-        interpreter, pool = self._worker.interpreter, self._worker.engine.pool
-        yield _tally(
-            "declines",
-            "Offers declined",
-            "reason",
-            ((reason.name.lower(), count) for reason, count in interpreter.machine.declines.items()),
+        machine, interpreter, stats = self._worker.machine, self._worker.interpreter, self._worker.engine.stats()
+        declines = {reason.name.lower(): count for reason, count in machine.declines.items()}
+        fenced = {f"{event}:{fence.value}": count for (event, fence), count in machine.fence.counts.items()}
+        yield CounterMetricFamily("segue_worker_accepted", "Offers accepted", interpreter.accepted)
+        yield _labelled_counter("declines", "Offers declined", "reason", declines)
+        yield _labelled_counter("results", "Requests ended", "status", interpreter.results)
+        yield _labelled_counter("evicted_pages", "KV cache pages evicted", "reason", stats.evicted_pages)
+        yield _labelled_counter("fenced", "Stale or duplicate events that were ignored", "event", fenced)
+        yield CounterMetricFamily(
+            "segue_worker_late_events",
+            "Loads and steps that finished after their pages were released",
+            stats.late_events,
         )
-        yield _tally("results", "Assignments ended", "status", interpreter.results.items())
-        yield _tally(
-            "evicted_pages",
-            "Pages that lost their content",
-            "reason",
-            ((reason.value, count) for reason, count in pool.evictions.pages.items()),
-        )
-        fences = ((f"{event}:{name.value}", count) for (event, name), count in interpreter.fence.counts.items())
-        yield _tally("fenced", "Events that changed nothing", "what", fences)
-        accepted = CounterMetricFamily("segue_worker_accepted", "Offers accepted")
-        accepted.add_metric((), interpreter.accepted)
-        yield accepted
-        late = CounterMetricFamily(
-            "segue_worker_late_events", "Transfer events for pages that had lost their assignment"
-        )
-        late.add_metric((), pool.late)
-        yield late
 
 
-def _tally(name: str, about: str, label: str, values: Iterable[tuple[str, int]]) -> CounterMetricFamily:
-    family = CounterMetricFamily(f"segue_worker_{name}", about, labels=[label])
-    for value, count in sorted(values):
+def _labelled_counter(name: str, help_text: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
+    family = CounterMetricFamily(f"segue_worker_{name}", help_text, labels=[label])
+    for value, count in sorted(counts.items()):
         family.add_metric([value], count)
     return family

@@ -1,210 +1,122 @@
-"""The one place where a worker's parts are put together.
-
-An *engine* is what computes: a runtime, its page pool and the identity of what it serves. Beside it stand the handlers
-that move bytes (restore, checkpoint, local chunks). `assemble` joins them with the controller, the tunnels and the
-calls. Two engines exist: the echo one here, and the model one in `engine`, which is imported only when it is wanted,
-since it brings torch.
-
-Closed in order: the endpoint first (nothing new, every assignment cancelled, restores quiesced), then the runtime, then
-storage; so nothing is given away while something still touches it.
-"""
+"""Connects an engine, KV cache storage and the endpoint's components into one worker."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
-from types import TracebackType
-from typing import Protocol, Self
+from typing import Self
 
-from libs.continuation.chain import CHUNK_TOKENS
-from libs.controller.catalog_facts import Model
+from libs.controller.fences import Fence
 from libs.controller.knobs import WorkerKnobs
-from libs.paging.pool import PagePool
-from libs.paging.sizing import GroupSpec, PageSizes
-from services.worker.deadly import DeadlyRuntime
+from libs.controller.worker.machine import WorkerMachine
 from services.worker.endpoint.attach import AttachServer
-from services.worker.endpoint.draining import Draining
-from services.worker.endpoint.heartbeats import Heartbeats
+from services.worker.endpoint.drain import Drainer
+from services.worker.endpoint.heartbeats import HeartbeatSender
 from services.worker.endpoint.interpreter import Interpreter
-from services.worker.endpoint.observer import Identity, Observer
+from services.worker.endpoint.observer import Observer
 from services.worker.endpoint.registration import Registration
 from services.worker.endpoint.servicer import WorkerServicer
-from services.worker.engines.echo.model import LAYOUT, EchoCosts, echo_model
-from services.worker.engines.echo.runtime import EchoRuntime
-from services.worker.handlers import (
-    Checkpointer,
-    ComputeMeasurements,
-    LocalChunks,
-    MemoryResidency,
-    Restorer,
-    Runtime,
-    TierMeasurements,
-)
-from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoRestorer, NoTiers
+from services.worker.engines.base import Engine
+from services.worker.kv_transfer.base import KVStorage
+from services.worker.kv_transfer.restore.manager import RestoreManager
 from services.worker.settings import WorkerSettings
 
-
-@dataclass(frozen=True)
-class Engine:
-    """What computes. `bytes_per_token`: attention state over all groups, at full length."""
-
-    model: Model
-    name: str
-    runtime: Runtime
-    compute: ComputeMeasurements
-    pool: PagePool
-    lanes: int
-    bytes_per_token: int
-
-
-class Handlers(Protocol):
-    """What moves bytes."""
-
-    @property
-    def restorer(self) -> Restorer: ...
-    @property
-    def checkpointer(self) -> Checkpointer: ...
-    @property
-    def local(self) -> LocalChunks: ...
-    @property
-    def memory(self) -> MemoryResidency: ...
-    @property
-    def measurements(self) -> TierMeasurements: ...
-
-    async def aclose(self) -> None:
-        """Nothing writes to a page or a file afterwards."""
-        ...
-
-
-class Unstored:
-    """`Handlers` of a worker without bytes."""
-
-    def __init__(self, pool: PagePool) -> None:
-        self.restorer, self.checkpointer = NoRestorer(), NoCheckpointer(pool)
-        self.local, self.memory, self.measurements = NoChunks(), NoMemory(), NoTiers()
-
-    async def aclose(self) -> None:
-        """See Handlers."""
-
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """Where this worker is: id, zone and the address it announces, with its address family."""
-
-    worker: str
-    zone: str
-    address: str
-    family: str
-
-
-def echo_engine(settings: WorkerSettings) -> Engine:
-    """The echo worker's. Inside the event loop that will run it."""
-    name = settings.served_model_name or "echo"
-    context = min(settings.max_context or settings.echo_context, settings.echo_context)
-    model = echo_model(name, context, settings.echo_vocab)
-    costs = EchoCosts(
-        settings.echo_prefill_ms, settings.echo_decode_ms, settings.lanes, settings.max_num_batched_tokens
-    )
-    runtime = EchoRuntime(costs, context)
-    groups = [GroupSpec(group.name, group.window or 0, settings.echo_pages) for group in LAYOUT.groups]
-    pool = PagePool(groups, PageSizes(settings.page_size, CHUNK_TOKENS, settings.max_num_batched_tokens))
-    return Engine(model, name, runtime, runtime, pool, settings.lanes, LAYOUT.bytes_per_token)
+_TIER_COST_INTERVAL_S = 1.0
 
 
 class Worker:
-    """A whole worker but for its gRPC server. An async context manager.
+    """A complete worker, apart from its gRPC server.
 
-    Its epoch is 0, which no offer names, until `begin`.
+    Entering it as an async context manager starts the engine, and leaving it closes the engine and storage. In between,
+    warm up the engine, call `register`, and keep `run` running. `on_drain` is awaited when a drain starts.
     """
 
     def __init__(
         self,
         settings: WorkerSettings,
         engine: Engine,
-        handlers: Handlers,
+        storage: KVStorage,
         registration: Registration,
-        place: Callable[[], Place],
+        on_drain: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self.settings, self.engine, self.handlers, self.registration = settings, engine, handlers, registration
-        self._place = place
-        runtime = DeadlyRuntime(engine.runtime, settings.crash_on) if settings.crash_on else engine.runtime
+        self.settings = settings
+        self.engine = engine
+        self.storage = storage
+        self.registration = registration
+        model = engine.describe().model
+        knobs = WorkerKnobs(max_control_tasks=settings.max_control_tasks)
+        # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
+        self.machine = WorkerMachine(0, {model.fingerprint: model.max_context}, knobs, Fence())
+        self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)
+        self.heartbeats = HeartbeatSender(self.observer, settings.heartbeat_s)
+        self.restores = RestoreManager(engine, storage.restorer)
         self.interpreter = Interpreter(
-            epoch=0,
-            contexts={engine.model.fingerprint: engine.model.max_context},
-            knobs=WorkerKnobs(max_control_tasks=settings.max_control_tasks),
-            pool=engine.pool,
-            runtime=runtime,
-            restorer=handlers.restorer,
-            checkpointer=handlers.checkpointer,
+            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, settings.crash_on
         )
-        self.observer = Observer(self._identity(0), engine.pool, engine.compute, handlers.measurements, handlers.memory)
-        self.draining = Draining(
-            self.interpreter, handlers.checkpointer, registration.deregister, settings.shutdown_grace_s
+        self.drainer = Drainer(
+            self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain
         )
-        self.servicer = WorkerServicer(self.interpreter, self.observer, self.draining, handlers.local)
-        self.heartbeats = Heartbeats(self.interpreter, self.observer, interval_s=settings.heartbeat_s)
+        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.local)
         self.attach = AttachServer(self.interpreter, self.heartbeats)
-        self.interpreter.on_change = self.heartbeats.hurry
-        self.interpreter.before_results = self.heartbeats.flush
-        self._stack = AsyncExitStack()
+        self._event_loop = asyncio.get_running_loop()
+        self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        # Requests may be held at routers until what is computed here can be fetched: they are told soon.
-        loop = asyncio.get_running_loop()
-        self.handlers.memory.listen(lambda: _on(loop, self.heartbeats.hurry))
-        self._stack.push_async_callback(self.handlers.aclose)
-        self._stack.push_async_callback(self.engine.runtime.aclose)
-        await self._stack.enter_async_context(self.interpreter)
-        await self._stack.enter_async_context(self.attach)
-        self._stack.push_async_callback(self.draining.aclose)
+        self.storage.memory.listen(self._on_chunk_in_ram)
+        self.engine.start(self.interpreter.on_engine_events)
+        # Shutdown runs from the bottom up, so that no memory is freed while a request or restore still uses it.
+        self._cleanup.push_async_callback(self.storage.aclose)
+        self._cleanup.push_async_callback(self.engine.aclose)
+        self._cleanup.push_async_callback(self.restores.aclose)
+        self._cleanup.callback(self.interpreter.cancel_all)
+        await self._cleanup.enter_async_context(self.attach)
+        self._cleanup.push_async_callback(self.drainer.aclose)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._stack.aclose()
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self._cleanup.aclose()
 
-    async def begin(self) -> None:
-        """Warms up, registers and takes offers. The server must be bound. Raises StartError."""
-        await self.engine.runtime.warmup()
-        identity = self._identity(0)
+    async def register(self, address: str) -> None:
+        """Advertise the worker at HOST:PORT in the catalog, and start accepting offers.
+
+        Raises:
+            StartError: If the catalog is unavailable or rejects the worker.
+        """
+        self.observer.address = address
+        info = self.engine.describe()
         epoch = await self.registration.register(
-            identity.endpoint(), [identity.model], [identity.name], self.settings.startup_wait_s
+            self.observer.endpoint(), [info.model], [info.served_model_name], self.settings.startup_wait_s
         )
-        self.observer.identity = self._identity(epoch)
-        self.interpreter.begin(epoch)
+        self.interpreter.set_epoch(epoch)
 
     async def run(self) -> None:
-        """Heartbeats and lease, until cancelled. Raises DuplicateWorkerError, after everything here has been fenced."""
+        """Run the background tasks until cancelled. If one fails, cancel all assignments and raise its error.
+
+        Raises:
+            DuplicateWorkerError: If a newer process has registered this worker id.
+        """
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.heartbeats.run(), name="heartbeats")
                 tasks.create_task(self.registration.run(), name="registration")
+                tasks.create_task(self._update_tier_costs(), name="tier costs")
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
             self.interpreter.drain()
             self.interpreter.expire_drain()
             raise group.exceptions[0] from None
 
-    def _identity(self, epoch: int) -> Identity:
-        engine, place = self.engine, self._place()
-        return Identity(
-            worker=place.worker,
-            epoch=epoch,
-            address=place.address,
-            zone=place.zone,
-            family=place.family,
-            node=self.handlers.local.node,
-            name=engine.name,
-            model=engine.model,
-            lanes=engine.lanes,
-            bytes_per_token=engine.bytes_per_token,
-            capacity_pages=engine.pool.largest().total,
-        )
+    async def drain_and_disconnect(self, grace_s: float) -> None:
+        """Drain, then close the tunnels, which would otherwise keep the gRPC server from stopping."""
+        await self.drainer.drain(grace_s)
+        self.attach.close()
 
+    async def _update_tier_costs(self) -> None:
+        while True:
+            self.engine.set_tier_costs(self.storage.measurements.tiers())
+            await asyncio.sleep(_TIER_COST_INTERVAL_S)
 
-def _on(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
-    """From another thread; a loop that has ended wants no news."""
-    with suppress(RuntimeError):
-        loop.call_soon_threadsafe(call)
+    def _on_chunk_in_ram(self) -> None:
+        """Notify routers, which may be holding requests until peers can fetch the chunk. Runs on storage threads."""
+        with suppress(RuntimeError):  # The event loop may have closed.
+            self._event_loop.call_soon_threadsafe(self.heartbeats.send_soon)

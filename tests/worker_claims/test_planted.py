@@ -8,6 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from services.worker.engines.native.runtime.job import Event, Finished, Started
+from services.worker.engines.native.runtime.serial import SerialLoop
+from tests.support.reference import Generation, Judge, Tally
 
 from libs.paging.books import Books
 from libs.paging.pool import PagePool
@@ -21,11 +24,8 @@ from prove.p3_serialized import _Plan, compare
 from prove.page_mixes import play
 from prove.paths import History
 from prove.worker_bench import Ask, Bench, fresh_salt
-from services.worker.engines.native.runtime.job import Event, Finished, Started
-from services.worker.engines.native.runtime.serial import SerialLoop
-from services.worker.engines.scheduler import Batch, Budgets, LaneView, plan
+from services.worker.engines.paged.scheduler import Batch, Budgets, LaneView, plan
 from tests.support.prompts import Prose
-from tests.support.reference import Generation, Judge, Tally
 
 # --- 3-exact ---
 

@@ -1,1 +1,9 @@
-"""The worker's live side: tunnels and direct calls in, the controller machine's effects out."""
+"""The worker's interface to routers, peer workers and the catalog.
+
+Requests arrive on a router's tunnel (`attach`) or as direct gRPC calls (`servicer`) and pass `validation`. The
+`interpreter` runs them on the engine, answers through `sinks`, and records spans with `tracing`. `fetching` serves
+chunks to peers, and `errors` defines the gRPC errors.
+
+`observer` collects the worker's state and `heartbeats` sends it to routers. `registration` keeps the worker listed in
+the catalog, and `drain` takes it out of service. `fault_injection` is a hook for crash tests.
+"""

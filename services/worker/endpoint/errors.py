@@ -1,4 +1,4 @@
-"""What the worker's calls refuse with: each carries the value and the remedy."""
+"""Errors returned by the worker's gRPC methods. Each class sets its status code."""
 
 from __future__ import annotations
 
@@ -9,53 +9,51 @@ from libs.service.errors import ServiceError
 
 
 class DeclinedError(ServiceError):
-    """A direct call's offer was declined."""
+    """The worker declined a direct `Generate` call."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
     def __init__(self, reason: DeclineReason, detail: str, retry_after_s: float) -> None:
         super().__init__(
             f"declined: {reason.name} ({detail})",
-            remedy="try again later, or another worker",
+            remedy="retry later or on another worker",
             values={"reason": reason.name, "detail": detail},
             retry_after_s=retry_after_s,
         )
 
 
 class InvalidRequestError(ServiceError):
-    """The request can run nowhere as it is."""
+    """The request is malformed, so no worker could run it."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class StaleEpochError(ServiceError):
-    """The caller means another process of this worker."""
+    """The caller addressed a different process of this worker, usually one from before a restart."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
-    def __init__(self, wanted: int, epoch: int) -> None:
+    def __init__(self, requested: int, epoch: int) -> None:
         super().__init__(
-            f"epoch {wanted} was asked for, this process is {epoch}",
+            f"the request is for epoch {requested}, but this process has epoch {epoch}",
             remedy="read the worker's epoch from the endpoint map again",
             values={"epoch": epoch},
         )
 
 
 class ChunkMissingError(ServiceError):
-    """The object is not here (any more)."""
+    """The requested chunk object is in neither RAM nor the SSD tier."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
-class PeersServedError(ServiceError):
-    """As many chunk objects are being sent to peers as may be."""
+class TooManyPeerStreamsError(ServiceError):
+    """The worker is already sending `max_peer_streams` chunk objects to peers."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
     def __init__(self, detail: str) -> None:
-        super().__init__(
-            f"busy: {detail}", remedy="take another source, or try again shortly", values={}, retry_after_s=0.1
-        )
+        super().__init__(f"busy: {detail}", remedy="use another source, or retry shortly", values={}, retry_after_s=0.1)
 
 
 class NotReadyError(ServiceError):

@@ -1,4 +1,4 @@
-"""FetchChunk: the bytes of one chunk object for a peer, fenced by epoch."""
+"""Serves `Worker.FetchChunk`, with which a peer reads KV cache from this worker's RAM or SSD tier."""
 
 from __future__ import annotations
 
@@ -6,16 +6,19 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from libs.contracts.segue.v1 import worker_pb2 as pb
-from services.worker.endpoint.errors import ChunkMissingError, PeersServedError, StaleEpochError
-from services.worker.handlers import ChunksBusyError, LocalChunks
+from services.worker.endpoint.errors import ChunkMissingError, StaleEpochError, TooManyPeerStreamsError
+from services.worker.kv_transfer.base import ChunksBusyError, LocalChunks
 
 
 async def fetch_chunk(
     request: pb.FetchChunkRequest, epoch: int, chunks: LocalChunks
 ) -> AsyncGenerator[pb.FetchChunkResponse, None]:
-    """Pieces, under a lease that ends with this generator: the caller's deadline or departure closes it.
+    """Stream one chunk object in pieces. It cannot be evicted until this generator is closed.
 
-    Raises StaleEpochError for another process's epoch (0 = any), ChunkMissingError, PeersServedError.
+    Raises:
+        StaleEpochError: If the request names an epoch other than `epoch`, this process's own.
+        ChunkMissingError: If the object is not cached here.
+        TooManyPeerStreamsError: If the limit on concurrent transfers is reached.
     """
     if request.epoch and request.epoch != epoch:
         raise StaleEpochError(request.epoch, epoch)
@@ -25,9 +28,9 @@ async def fetch_chunk(
                 yield piece
     except KeyError:
         raise ChunkMissingError(
-            f"object {request.hash}/{request.group}/{request.content_id} is not here",
+            f"object {request.hash}/{request.group}/{request.content_id} is not cached on this worker",
             remedy="fetch it from another replica or from the object store",
             values={"hash": request.hash, "group": request.group},
         ) from None
     except ChunksBusyError as error:
-        raise PeersServedError(str(error)) from None
+        raise TooManyPeerStreamsError(str(error)) from None

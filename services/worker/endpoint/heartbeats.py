@@ -1,159 +1,118 @@
-"""Heartbeats: what the worker observes of itself, about once a second, numbered once per router-worker pair.
+"""Sends heartbeats, which report the worker's load, costs and cached prefixes, to every connected router.
 
-A *pair* is this process and one router process. A router dials several tunnels and elects one for the pair's
-heartbeats; the highest term heard holds. Until a router has elected one, or after its elected tunnel is gone, the pair
-is silent. The first heartbeat on a newly elected tunnel is a snapshot, so is the next after a snapshot was asked for;
-the others carry what changed since the last one that was sent. A heartbeat that finds its tunnel's command channel full
-is not sent and takes no number: the next one covers its changes.
+A router opens several tunnels and elects one of them to carry its heartbeats; the election with the highest term wins.
+A router without an elected tunnel gets none. The first heartbeat after an election is a snapshot of all cached
+prefixes, and later ones carry only changes.
 
-A router says who it is in its Attach call's metadata. One that does not is one pair per tunnel, whose numbers begin
-behind all others', so that a second tunnel's are not taken for late ones of the first.
-
-What changes much (draining, an assignment's end) is told soon: at most every `hurry_s`. What an ended
-assignment leaves resident is told before its result, which names the heartbeat, for it may go on another tunnel and
-come first: so a next turn sent at once finds it.
+Heartbeats are numbered per router without gaps, so the router can detect a lost one and request a new snapshot.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 
 from libs.controller.wire.codec import TunnelCodec
 from libs.service.logs import get_logger
 from libs.tunnel import ChannelFullError, PayloadTooLargeError, Tunnel, TunnelClosedError
-from services.worker.endpoint.interpreter import Interpreter
-from services.worker.endpoint.observer import Observer, Told
+from services.worker.endpoint.observer import Observer, ResidencyCursor
 
 log = get_logger(__name__)
 
-_PAIRS_KEPT = 64
-"""Pairs remembered although they have no tunnel: their numbers go on where they stopped."""
+_DEBOUNCE_S = 0.03
+_MAX_REMEMBERED_ROUTERS = 64
+"""Disconnected routers are remembered up to this total, so that their numbering continues if they reconnect."""
 
 
 @dataclass(slots=True, eq=False)
-class _Pair:
-    sequence: int
-    """Of the last heartbeat sent."""
-    tunnels: set[int] = field(default_factory=set)
+class _RouterStream:
+    """The heartbeats of one router process. Without a `cursor`, the next one is a snapshot."""
+
+    last_sequence: int = 0
     term: int = 0
     elected: Tunnel | None = None
-    told: Told | None = None
+    cursor: ResidencyCursor | None = None
 
 
-class Heartbeats:
-    """Implements `endpoint.attach.Pairs`. `run` sends until it is cancelled."""
+class HeartbeatSender:
+    """Sends a heartbeat to each router about every `interval_s` seconds, and sooner after important changes."""
 
-    def __init__(
-        self,
-        interpreter: Interpreter,
-        observer: Observer,
-        *,
-        interval_s: float = 1.0,
-        hurry_s: float = 0.03,
-    ) -> None:
-        self._interpreter, self._observer, self._codec = interpreter, observer, TunnelCodec()
-        self._interval_s, self._hurry_s = interval_s, hurry_s
-        self._pairs: dict[str, _Pair] = {}
-        self._by_tunnel: dict[int, str] = {}
-        self._highest = 0
+    def __init__(self, observer: Observer, interval_s: float) -> None:
+        self._observer = observer
+        self._interval_s = interval_s
+        self._codec = TunnelCodec()
+        self._by_router: dict[str, _RouterStream] = {}
+        self._by_tunnel: dict[int, _RouterStream] = {}
+        self._highest_sequence = 0
         self._changed = asyncio.Event()
-        self.sent = 0
-        self.skipped = 0
 
-    def opened(self, tunnel: Tunnel, router: str) -> None:
-        """See Pairs."""
-        name = router or f"tunnel {tunnel.tunnel_id}"
-        pair = self._pairs.setdefault(name, _Pair(0 if router else self._highest))
-        silent = [other for other, known in self._pairs.items() if not known.tunnels and known is not pair]
-        for other in silent[: max(0, len(self._pairs) - _PAIRS_KEPT)]:
-            del self._pairs[other]
-        pair.tunnels.add(tunnel.tunnel_id)
-        self._by_tunnel[tunnel.tunnel_id] = name
-
-    def elected(self, tunnel: Tunnel, term: int) -> None:
-        """See Pairs."""
-        pair = self._pair(tunnel)
-        if pair is None or term <= pair.term:
+    def add_tunnel(self, tunnel: Tunnel, router_id: str) -> None:
+        """Register a new tunnel. `router_id` is empty if the caller did not identify itself."""
+        if not router_id:
+            # The caller may have used another tunnel before, and would reject lower numbers as stale.
+            self._by_tunnel[tunnel.tunnel_id] = _RouterStream(self._highest_sequence)
             return
-        pair.term, pair.elected, pair.told = term, tunnel, None
-        self._send(pair)
+        self._by_tunnel[tunnel.tunnel_id] = self._by_router.setdefault(router_id, _RouterStream())
+        connected = set(self._by_tunnel.values())
+        disconnected = [name for name, stream in self._by_router.items() if stream not in connected]
+        for name in disconnected[: max(0, len(self._by_router) - _MAX_REMEMBERED_ROUTERS)]:
+            del self._by_router[name]
 
-    def snapshot_wanted(self, tunnel: Tunnel) -> None:
-        """See Pairs."""
-        pair = self._pair(tunnel)
-        # An election is followed by a request that its snapshot has already answered.
-        if pair is not None and pair.elected is tunnel:
-            pair.told = None
-            self._send(pair)
+    def remove_tunnel(self, tunnel: Tunnel) -> None:
+        stream = self._by_tunnel.pop(tunnel.tunnel_id)
+        if stream.elected is tunnel:
+            stream.elected = None
 
-    def told(self, tunnel_id: int) -> int:
-        """See Pairs."""
-        pair = self._pairs.get(self._by_tunnel.get(tunnel_id, ""))
-        return pair.sequence if pair is not None else 0
+    def elect(self, tunnel: Tunnel, term: int) -> None:
+        """Move a router's heartbeats to this tunnel, unless the election is outdated."""
+        stream = self._by_tunnel.get(tunnel.tunnel_id)
+        if stream is not None and term > stream.term:
+            stream.term, stream.elected = term, tunnel
+            self.send_snapshot(tunnel)
 
-    def lost(self, tunnel: Tunnel) -> None:
-        """See Pairs."""
-        name = self._by_tunnel.pop(tunnel.tunnel_id, None)
-        if name is None:
-            return
-        pair = self._pairs[name]
-        pair.tunnels.discard(tunnel.tunnel_id)
-        if pair.elected is tunnel:
-            pair.elected = None
-        # A named router that dials again goes on in its old numbers.
-        if not pair.tunnels and name.startswith("tunnel "):
-            del self._pairs[name]
+    def send_snapshot(self, tunnel: Tunnel) -> None:
+        """Send all cached prefixes now, if this is its router's elected tunnel."""
+        stream = self._by_tunnel.get(tunnel.tunnel_id)
+        if stream is not None and stream.elected is tunnel:
+            stream.cursor = None
+            self._send(stream)
 
-    def hurry(self) -> None:
-        """Something changed that routers should hear soon."""
+    def last_sequence(self, tunnel_id: int) -> int:
+        """Return the number of the last heartbeat sent to this tunnel's router on any tunnel, or 0."""
+        stream = self._by_tunnel.get(tunnel_id)
+        return 0 if stream is None else stream.last_sequence
+
+    def send_soon(self) -> None:
+        """Schedule an early heartbeat. Calls in quick succession share one."""
         self._changed.set()
 
-    def flush(self) -> None:
-        """Send a heartbeat now, ahead of the results of one device step.
-
-        Not rate-limited: a client may repeat its prompt as soon as it has the result.
-        """
+    def send_now(self) -> None:
+        """Send a heartbeat to every router, without any rate limit."""
         self._changed.clear()
-        self.beat()
+        for stream in dict.fromkeys(self._by_tunnel.values()):
+            self._send(stream)
 
     async def run(self) -> None:
-        """Sends on every pair's elected tunnel, about once per interval and soon after a change."""
+        """Send heartbeats until cancelled."""
         while True:
-            pause = self._interval_s * random.uniform(0.9, 1.1)  # noqa: S311 - spread, not a secret
-            try:
-                async with asyncio.timeout(pause):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s * random.uniform(0.9, 1.1)):  # noqa: S311 - jitter
                     await self._changed.wait()
-                await asyncio.sleep(self._hurry_s)
-            except TimeoutError:
-                pass
-            self._changed.clear()
-            self.beat()
+                await asyncio.sleep(_DEBOUNCE_S)
+            self.send_now()
 
-    def beat(self) -> None:
-        """One heartbeat for every pair that can have one."""
-        for pair in self._pairs.values():
-            self._send(pair)
-
-    def _pair(self, tunnel: Tunnel) -> _Pair | None:
-        name = self._by_tunnel.get(tunnel.tunnel_id)
-        return self._pairs.get(name) if name is not None else None
-
-    def _send(self, pair: _Pair) -> None:
-        tunnel = pair.elected
-        if tunnel is None:
+    def _send(self, stream: _RouterStream) -> None:
+        if stream.elected is None:
             return
-        beat, told = self._observer.heartbeat(self._interpreter, pair.sequence + 1, pair.told)
+        heartbeat, cursor = self._observer.heartbeat(stream.last_sequence + 1, stream.cursor)
         try:
-            tunnel.try_control(self._codec.encode(beat))
+            stream.elected.try_control(self._codec.encode(heartbeat))
         except (ChannelFullError, TunnelClosedError):
-            self.skipped += 1
-            return
+            return  # The next heartbeat reuses the number and includes these changes.
         except PayloadTooLargeError as error:
-            self.skipped += 1
-            log.error("heartbeat does not fit a frame", error=str(error))
+            log.error("heartbeat exceeds the tunnel's frame size", error=str(error))
             return
-        pair.sequence, pair.told = beat.sequence, told
-        self._highest = max(self._highest, beat.sequence)
-        self.sent += 1
+        stream.last_sequence, stream.cursor = heartbeat.sequence, cursor
+        self._highest_sequence = max(self._highest_sequence, heartbeat.sequence)

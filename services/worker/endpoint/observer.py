@@ -1,145 +1,131 @@
-"""What a worker is and observes of itself, as values: what heartbeats, `Describe` and its registration say."""
+"""Collects the worker's state for heartbeats, `Describe` calls and its catalog registration."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import ipaddress
 from dataclasses import dataclass
+from typing import cast
 
 from libs.contracts.segue.v1 import catalog_pb2, worker_pb2
-from libs.controller.catalog_facts import Endpoint, Model
-from libs.controller.protocol import Gone, Heartbeat, PrefillCost, Resident, Tier
+from libs.controller.catalog_facts import Endpoint
+from libs.controller.protocol import Gone, Heartbeat, Load, Resident, Tier
 from libs.controller.wire.convert import to_proto
-from libs.paging.pool import PagePool
-from services.worker.endpoint.interpreter import Interpreter
-from services.worker.handlers import ComputeMeasurements, LocalChunks, MemoryResidency, TierMeasurements
+from libs.controller.worker.machine import WorkerMachine
+from services.worker.engines.base import Engine
+from services.worker.kv_transfer.base import KVStorage
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
-    """Who this process is. `address`: where its tunnels are accepted; `bytes_per_token`: over all groups, at full
-    length.
-    """
+class ResidencyCursor:
+    """Marks which cached prefixes a router has been sent, so that its next heartbeat can carry only changes."""
 
-    worker: str
-    epoch: int
-    address: str
-    zone: str
-    family: str
-    node: str
-    name: str
-    model: Model
-    lanes: int
-    bytes_per_token: int
-    capacity_pages: int
-
-    def endpoint(self) -> Endpoint:
-        """As registered."""
-        return Endpoint(
-            self.worker,
-            self.epoch,
-            self.address,
-            self.zone,
-            self.family,
-            (self.model.fingerprint,),
-            self.capacity_pages,
-            self.node,
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class Told:
-    """What a router knows of the resident prefixes: up to versions of both journals, and these running prefills."""
-
-    version: int
-    inflight: frozenset[str]
-    memory: int
+    device_version: int
+    ram_version: int
+    inflight_hashes: frozenset[str]
 
 
 class Observer:
-    """Builds observations from the parts that own the facts."""
+    """A read-only view of the state machine, the engine and storage.
 
-    def __init__(
-        self,
-        identity: Identity,
-        pool: PagePool,
-        compute: ComputeMeasurements,
-        tiers: TierMeasurements,
-        memory: MemoryResidency,
-    ) -> None:
-        self.identity = identity
-        self._pool, self._compute, self._tiers, self._memory = pool, compute, tiers, memory
+    Attributes:
+        address: The HOST:PORT advertised to routers and peers. Empty until the gRPC server is bound.
+    """
 
-    def heartbeat(self, interpreter: Interpreter, sequence: int, told: Told | None) -> tuple[Heartbeat, Told]:
-        """The observation now, with what changed since `told`; and what its hearer then knows.
+    def __init__(self, worker_id: str, zone: str, machine: WorkerMachine, engine: Engine, storage: KVStorage) -> None:
+        self.worker_id = worker_id
+        self.address = ""
+        self.info = engine.describe()
+        self._zone = zone
+        self._machine = machine
+        self._engine = engine
+        self._storage = storage
 
-        A snapshot where `told` is None or lies too far back.
-        """
-        identity, machine = self.identity, interpreter.machine
-        changes = self._pool.changes(told.version if told else None)
-        # A snapshot is one for both: who forgets the one forgets the other.
-        memory = self._memory.since(told.memory if told and not changes.snapshot else None)
-        if memory.snapshot and not changes.snapshot:
-            changes = self._pool.changes(None)
-        prefill, load = tuple(self._compute.prefill()), interpreter.load()
-        resident = [Resident(digest, end, Tier.GPU, name) for digest, (end, name) in changes.came.items()]
-        inflight = [found for found in self._inflight(prefill) if found.hash not in changes.came]
-        resident += [
-            Resident(digest, held.end, Tier.RAM, held.fingerprint, groups=held.groups)
-            for digest, held in memory.came.items()
-        ]
-        gone = [Gone(digest, Tier.GPU) for digest in changes.went]
-        gone += [Gone(digest, Tier.RAM) for digest in memory.went]
-        if told is not None and not changes.snapshot:
-            ended = told.inflight - {found.hash for found in inflight}
-            gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(ended)]
-        beat = Heartbeat(
-            worker=identity.worker,
-            epoch=machine.epoch,
-            sequence=sequence,
-            node=identity.node,
-            draining=machine.draining,
-            load=load,
-            lanes=identity.lanes,
-            page_tokens=self._pool.sizes.page,
-            max_context=identity.model.max_context,
-            models=(identity.model.fingerprint,),
-            prefill=prefill,
-            decode=tuple(self._compute.decode()),
-            tiers=tuple(self._tiers.tiers()),
-            resident=(*resident, *inflight),
-            gone=tuple(gone),
-            snapshot=changes.snapshot,
-            bytes_per_token=identity.bytes_per_token,
-            max_num_batched_tokens=self._pool.sizes.step,
+    def endpoint(self) -> Endpoint:
+        """Return this worker's entry for the catalog's endpoint map."""
+        return Endpoint(
+            self.worker_id,
+            self._machine.epoch,
+            self.address,
+            self._zone,
+            address_family(self.address),
+            (self.info.model.fingerprint,),
+            self._engine.stats().largest_group.total,
+            self._storage.local.node,
         )
-        return beat, Told(changes.version, frozenset(found.hash for found in inflight), memory.version)
 
-    def _inflight(self, prefill: tuple[PrefillCost, ...]) -> Iterator[Resident]:
-        """Boundaries that running prefills will pass, and when: what is still to be computed, at the measured cost."""
-        for found in self._pool.inflight():
-            cost = next((cost for cost in prefill if found.end <= cost.up_to_tokens), prefill[-1] if prefill else None)
-            ms_per_token = cost.ms_per_token if cost is not None else 1.0
-            yield Resident(found.hash, found.end, Tier.INFLIGHT, found.fingerprint, found.remaining * ms_per_token)
+    def load(self) -> Load:
+        """Return the current queue time, assignment counts and page counts."""
+        return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group)
 
-    def describe(self, interpreter: Interpreter, chunks: LocalChunks) -> worker_pb2.DescribeResponse:
-        """Describe's answer: everything, with a snapshot of the resident prefixes."""
-        beat, _ = self.heartbeat(interpreter, 0, None)
-        disk, counts = chunks.disk(), interpreter.checkpointer.counts()
-        endpoint, model, observation = to_proto(self.identity.endpoint()), to_proto(self.identity.model), to_proto(beat)
-        assert isinstance(endpoint, catalog_pb2.Endpoint)
-        assert isinstance(model, catalog_pb2.Model)
-        assert isinstance(observation, worker_pb2.Heartbeat)
-        answer = worker_pb2.DescribeResponse(
-            endpoint=endpoint,
-            models=[model],
-            observation=observation,
+    def heartbeat(self, sequence: int, cursor: ResidencyCursor | None) -> tuple[Heartbeat, ResidencyCursor]:
+        """Build a heartbeat with the changes since `cursor`, or a snapshot if the cursor is None or too old.
+
+        Returns:
+            The heartbeat, and the cursor to use once it has been sent.
+        """
+        # A snapshot replaces the router's view of every tier, so if either source needs one, both must give one.
+        device = self._engine.residency_since(cursor.device_version if cursor else None)
+        ram = self._storage.memory.since(cursor.ram_version if cursor and not device.snapshot else None)
+        if ram.snapshot and not device.snapshot:
+            device = self._engine.residency_since(None)
+
+        on_device = {prefix.hash for prefix in device.added}
+        inflight = [prefix for prefix in self._engine.inflight_prefixes() if prefix.hash not in on_device]
+        inflight_hashes = frozenset(prefix.hash for prefix in inflight)
+        in_ram = [
+            Resident(digest, chunk.end, Tier.RAM, chunk.fingerprint, groups=chunk.groups)
+            for digest, chunk in ram.came.items()
+        ]
+        gone = [Gone(digest, Tier.GPU) for digest in device.removed]
+        gone += [Gone(digest, Tier.RAM) for digest in ram.went]
+        if cursor is not None and not device.snapshot:
+            gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
+
+        heartbeat = Heartbeat(
+            worker=self.worker_id,
+            epoch=self._machine.epoch,
+            sequence=sequence,
+            node=self._storage.local.node,
+            draining=self._machine.draining,
+            load=self.load(),
+            lanes=self.info.lanes,
+            page_tokens=self.info.page_size,
+            max_context=self.info.model.max_context,
+            models=(self.info.model.fingerprint,),
+            prefill=tuple(self._engine.prefill_costs()),
+            decode=tuple(self._engine.decode_costs()),
+            tiers=tuple(self._storage.measurements.tiers()),
+            resident=(*device.added, *in_ram, *inflight),
+            gone=tuple(gone),
+            snapshot=device.snapshot,
+            bytes_per_token=self.info.layout.bytes_per_token,
+            max_num_batched_tokens=self.info.max_num_batched_tokens,
+        )
+        return heartbeat, ResidencyCursor(device.version, ram.version, inflight_hashes)
+
+    def describe(self) -> worker_pb2.DescribeResponse:
+        """Build the response to `Worker.Describe`."""
+        snapshot, _ = self.heartbeat(0, None)
+        disk, checkpoints = self._storage.local.disk(), self._storage.checkpointer.counts()
+        response = worker_pb2.DescribeResponse(
+            endpoint=cast(catalog_pb2.Endpoint, to_proto(self.endpoint())),
+            models=[cast(catalog_pb2.Model, to_proto(self.info.model))],
+            observation=cast(worker_pb2.Heartbeat, to_proto(snapshot)),
+            pages={name: cast(worker_pb2.Pages, to_proto(pages)) for name, pages in self._engine.stats().pages.items()},
             disk_bytes=disk.used,
             disk_cap_bytes=disk.cap,
-            checkpoints_pending=counts.pending,
-            checkpoints_deferred=counts.deferred,
+            checkpoints_pending=checkpoints.pending,
+            checkpoints_deferred=checkpoints.deferred,
         )
-        for name, pages in self._pool.pages().items():
-            answer.pages[name].MergeFrom(to_proto(pages))  # type: ignore[arg-type]
-        for assignment in interpreter.machine.assignments():
-            answer.assignments.add(request_id=assignment.request_id, attempt=assignment.attempt)
-        return answer
+        for assignment in self._machine.assignments():
+            response.assignments.add(request_id=assignment.request_id, attempt=assignment.attempt)
+        return response
+
+
+def address_family(address: str) -> str:
+    """Return "ipv4" or "ipv6" for a HOST:PORT. Host names count as ipv4."""
+    try:
+        version = ipaddress.ip_address(address.rpartition(":")[0].strip("[]")).version
+    except ValueError:
+        return "ipv4"
+    return f"ipv{version}"

@@ -1,13 +1,8 @@
-"""The worker's place in the endpoint map: an epoch for its life, and a lease that is kept alive.
+"""Registers the worker in the catalog's endpoint map and renews its lease.
 
-The epoch is given once, when the process starts, and lives as long as it does. A lost lease removes discovery only: the
-worker re-attaches its endpoint under the same epoch. If the catalog knows a larger one, another process has this
-worker's name and this one is the duplicate: it stops admitting, is fenced and exits.
-
-The lease's deadline is kept locally, from the moment a request was *sent*: etcd re-extends leases when it restarts, and
-an answer may be old. Past it the worker counts itself as unlisted and re-attaches. No catalog, no fence: while it is
-away serving goes on and the worker tries again with jitter, for ever. Only at the first start there must be an answer
-within a bounded wait.
+The first registration gives the process an *epoch*, a number larger than that of any earlier process with the same
+worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
+the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
 """
 
 from __future__ import annotations
@@ -15,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import cast
 
 import grpc
 
+from libs.backoff import Backoff
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Endpoint, Model
 from libs.controller.wire.convert import to_proto
@@ -28,10 +25,10 @@ from libs.service.logs import get_logger
 
 log = get_logger(__name__)
 
-_CALL_S = 3.0
-_RETRY_S = 0.5
-_RETRY_LIMIT_S = 10.0
-_TRANSIENT = frozenset(
+_CALL_TIMEOUT_S = 3.0
+_FIRST_RETRY_S = 0.5
+_MAX_RETRY_S = 10.0
+_RETRYABLE = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -44,172 +41,168 @@ _TRANSIENT = frozenset(
 )
 
 
-class CatalogAbsentError(StartError):
-    """The catalog did not answer at the first start."""
+class CatalogUnavailableError(StartError):
+    """The catalog could not be reached at startup."""
 
 
 class RegistrationRefusedError(StartError):
-    """The catalog answered that it will not have this worker."""
+    """The catalog rejected the registration, and retrying would not help."""
 
 
 class DuplicateWorkerError(RuntimeError):
-    """Another process has registered this worker's name since: this one must not serve on."""
+    """A newer process has registered the same worker id."""
 
-    def __init__(self, worker: str, epoch: int, latest: int) -> None:
+    def __init__(self, worker_id: str, epoch: int, latest_epoch: int | None = None) -> None:
+        successor = f"epoch {latest_epoch}" if latest_epoch else "a newer process"
         super().__init__(
-            f"worker {worker!r} epoch {epoch} is a duplicate: epoch {latest or 'larger'} has registered since; "
+            f"duplicate worker id {worker_id!r}: {successor} has replaced this process (epoch {epoch}); "
             "give each worker its own worker_id, or stop the other process"
         )
-        self.worker, self.epoch, self.latest = worker, epoch, latest
 
 
 @dataclass(frozen=True, slots=True)
-class Lease:
-    """Where the registration stands. `deadline`: of the local clock, from the time of sending."""
+class _Lease:
+    """A granted lease. Its lifetime counts from when the request was sent, because the reply may have been delayed."""
 
     epoch: int
     lease_id: int
     ttl_s: float
-    deadline: float
+    requested_at: float
+
+    @property
+    def expired(self) -> bool:
+        return time.monotonic() >= self.requested_at + self.ttl_s
 
 
 class Registration:
-    """One worker process's dealings with the catalog. `clock`: monotonic seconds."""
+    """One worker process's entry in the catalog. Call `register` once, then keep `run` running."""
 
-    def __init__(
-        self, channel: grpc.aio.Channel, target: str, worker: str, clock: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, channel: grpc.aio.Channel, catalog_address: str, worker_id: str) -> None:
+        self.worker_id = worker_id
+        self.reregistrations = 0
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-        self._target, self._worker, self._clock = target, worker, clock
-        self._request: catalog_pb2.RegisterRequest | None = None
-        self._lease: Lease | None = None
-        self._left = False
-        self.reattached = 0
-        self.failures = 0
+        self._catalog_address = catalog_address
+        self._request = catalog_pb2.RegisterRequest()
+        self._lease: _Lease | None = None
+        self._deregistered = False
 
     @property
-    def listed(self) -> bool:
-        """Whether, as far as this process can know, its endpoint is in the map."""
-        return self._lease is not None and self._clock() < self._lease.deadline and not self._left
+    def registered(self) -> bool:
+        """Whether the worker holds a lease that has not expired by the local clock."""
+        return self._lease is not None and not self._lease.expired and not self._deregistered
 
-    async def register(self, endpoint: Endpoint, models: Sequence[Model], names: Sequence[str], within_s: float) -> int:
-        """The first registration; returns the epoch.
+    async def register(
+        self, endpoint: Endpoint, models: Sequence[Model], names: Sequence[str], timeout_s: float
+    ) -> int:
+        """Register the endpoint with its models and their served names, and return the new epoch.
 
         Raises:
-            CatalogAbsentError: no answer within the time.
-            RegistrationRefusedError: an answer that waiting cannot mend.
+            CatalogUnavailableError: If the catalog is still unreachable after `timeout_s`.
+            RegistrationRefusedError: If the catalog rejects the request.
         """
         self._request = catalog_pb2.RegisterRequest(
-            endpoint=_endpoint(endpoint), models=[_model(model) for model in models], names=names
+            endpoint=cast(catalog_pb2.Endpoint, to_proto(endpoint)),
+            models=[cast(catalog_pb2.Model, to_proto(model)) for model in models],
+            names=names,
         )
-        give_up_at, pause, announced = self._clock() + within_s, _RETRY_S, False
+        deadline = time.monotonic() + timeout_s
+        failures = 0
         while True:
             try:
-                self._lease = await self._register(0)
+                self._lease = await self._request_lease(epoch=0)
                 return self._lease.epoch
             except grpc.aio.AioRpcError as error:
-                if error.code() not in _TRANSIENT:
+                if error.code() not in _RETRYABLE:
                     raise RegistrationRefusedError(
-                        f"the catalog at {self._target} refuses worker {self._worker!r} ({_said(error)})",
-                        remedy="correct the setting the message names",
+                        f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
+                        remedy="correct the setting that the message names",
                     ) from error
-                if self._clock() >= give_up_at:
-                    raise CatalogAbsentError(
-                        f"the catalog at {self._target} does not answer ({_said(error)}), waited {within_s:g} s",
+                if time.monotonic() >= deadline:
+                    raise CatalogUnavailableError(
+                        f"catalog unavailable at {self._catalog_address} after {timeout_s:g} s ({_status(error)})",
                         remedy="start it, or correct the setting `catalog`",
                     ) from error
-                if not announced:
-                    log.warning("waiting for the catalog", target=self._target, error=_said(error))
-                    announced = True
-            await asyncio.sleep(min(_jittered(pause), max(0.0, give_up_at - self._clock())))
-            pause = min(2 * pause, _RETRY_LIMIT_S)
+                if not failures:
+                    log.warning("waiting for the catalog", target=self._catalog_address, error=_status(error))
+            failures += 1
+            await asyncio.sleep(min(_retry_delay_s(failures, _MAX_RETRY_S), deadline - time.monotonic()))
 
     async def run(self) -> None:
-        """Keeps the lease. Raises DuplicateWorkerError; nothing else ends it but a deregistration."""
-        pause = _RETRY_S
-        while not self._left:
+        """Renew the lease until `deregister` is called, retrying through catalog outages of any length.
+
+        Raises:
+            DuplicateWorkerError: If a newer process has registered this worker id.
+        """
+        failures = 0
+        while not self._deregistered:
             lease = self._lease
-            assert lease is not None, "register first"
+            assert lease is not None, "call register() first"
             try:
-                if self._clock() >= lease.deadline:
-                    await self._reattach(lease)
+                if lease.expired:
+                    await self._reregister(lease.epoch)
                 else:
-                    await self._keep_alive(lease)
-                pause, wait = _RETRY_S, lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - spread
+                    await self._renew(lease)
+                failures = 0
+                delay_s = lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - jitter
             except grpc.aio.AioRpcError as error:
-                self.failures += 1
-                log.warning("the catalog is away", target=self._target, error=_said(error), listed=self.listed)
-                wait, pause = _jittered(pause), min(2 * pause, _RETRY_LIMIT_S, lease.ttl_s / 2)
-            await asyncio.sleep(wait)
+                log.warning(
+                    "catalog unavailable; retrying",
+                    target=self._catalog_address,
+                    error=_status(error),
+                    registered=self.registered,
+                )
+                failures += 1
+                delay_s = _retry_delay_s(failures, min(_MAX_RETRY_S, lease.ttl_s / 2))
+            await asyncio.sleep(delay_s)
 
     async def deregister(self) -> None:
-        """Removes the endpoint now instead of when the lease lapses. Never raises; idempotent."""
-        if self._left or self._lease is None:
+        """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
+        if self._deregistered or self._lease is None:
             return
-        self._left = True
+        self._deregistered = True
+        request = catalog_pb2.DeregisterRequest(worker=self.worker_id, epoch=self._lease.epoch)
         try:
-            await self._stub.Deregister(
-                catalog_pb2.DeregisterRequest(worker=self._worker, epoch=self._lease.epoch), timeout=_CALL_S
-            )
+            await self._stub.Deregister(request, timeout=_CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            log.warning("not deregistered: the lease will lapse", error=_said(error))
+            log.warning("deregistration failed; the lease will expire instead", error=_status(error))
 
-    async def _keep_alive(self, lease: Lease) -> None:
-        sent = self._clock()
+    async def _renew(self, lease: _Lease) -> None:
+        request = catalog_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
+        requested_at = time.monotonic()
         try:
-            answer = await self._stub.KeepAlive(
-                catalog_pb2.KeepAliveRequest(worker=self._worker, epoch=lease.epoch, lease_id=lease.lease_id),
-                timeout=_CALL_S,
-            )
+            response = await self._stub.KeepAlive(request, timeout=_CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.NOT_FOUND:
-                await self._reattach(lease)
-                return
-            raise
-        if answer.latest_epoch > lease.epoch:
-            raise DuplicateWorkerError(self._worker, lease.epoch, answer.latest_epoch)
-        ttl_s = answer.ttl_ms / 1e3
-        self._lease = Lease(lease.epoch, lease.lease_id, ttl_s, sent + ttl_s)
+            if error.code() is not grpc.StatusCode.NOT_FOUND:
+                raise
+            await self._reregister(lease.epoch)
+            return
+        if response.latest_epoch > lease.epoch:
+            raise DuplicateWorkerError(self.worker_id, lease.epoch, response.latest_epoch)
+        self._lease = _Lease(lease.epoch, lease.lease_id, response.ttl_ms / 1e3, requested_at)
 
-    async def _reattach(self, lease: Lease) -> None:
-        """The endpoint again, under the same epoch. A drain that has begun meanwhile wins."""
-        if self._left:
+    async def _reregister(self, epoch: int) -> None:
+        if self._deregistered:  # A drain removed the lease while a renewal was in flight.
             return
         try:
-            self._lease = await self._register(lease.epoch)
+            self._lease = await self._request_lease(epoch)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
-                raise DuplicateWorkerError(self._worker, lease.epoch, 0) from error
+                raise DuplicateWorkerError(self.worker_id, epoch) from error
             raise
-        self.reattached += 1
-        log.info("registered again", epoch=lease.epoch)
+        self.reregistrations += 1
+        log.info("registered again after losing the lease", epoch=epoch)
 
-    async def _register(self, epoch: int) -> Lease:
-        assert self._request is not None
-        request = catalog_pb2.RegisterRequest()
-        request.CopyFrom(self._request)
-        request.epoch = epoch
-        sent = self._clock()
-        answer = await self._stub.Register(request, timeout=_CALL_S)
-        ttl_s = answer.ttl_ms / 1e3
-        return Lease(answer.epoch, answer.lease_id, ttl_s, sent + ttl_s)
+    async def _request_lease(self, epoch: int) -> _Lease:
+        """Call Register. Epoch 0 asks the catalog for a new epoch."""
+        self._request.epoch = epoch
+        requested_at = time.monotonic()
+        response = await self._stub.Register(self._request, timeout=_CALL_TIMEOUT_S)
+        return _Lease(response.epoch, response.lease_id, response.ttl_ms / 1e3, requested_at)
 
 
-def _jittered(pause: float) -> float:
-    return random.uniform(0.0, pause)  # noqa: S311 - spread, so that workers do not come back in step
+def _retry_delay_s(failures: int, max_s: float) -> float:
+    return Backoff(_FIRST_RETRY_S, max_s, jitter=1.0).delay_s(failures, random.random())  # noqa: S311 - jitter
 
 
-def _said(error: grpc.aio.AioRpcError) -> str:
+def _status(error: grpc.aio.AioRpcError) -> str:
     return f"{error.code().name}: {error.details()}"
-
-
-def _endpoint(endpoint: Endpoint) -> catalog_pb2.Endpoint:
-    message = to_proto(endpoint)
-    assert isinstance(message, catalog_pb2.Endpoint)
-    return message
-
-
-def _model(model: Model) -> catalog_pb2.Model:
-    message = to_proto(model)
-    assert isinstance(message, catalog_pb2.Model)
-    return message

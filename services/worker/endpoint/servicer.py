@@ -1,6 +1,6 @@
-"""The calls of segue.v1.Worker, but `Attach`, which the tunnel serves raw (see `attach`)."""
+"""The gRPC methods of `segue.v1.Worker`, except `Attach`, which `attach.AttachServer` serves."""
 
-# ruff: noqa: N802 - the methods' names are the contract's
+# ruff: noqa: N802 - method names come from worker.proto
 from __future__ import annotations
 
 import itertools
@@ -14,82 +14,83 @@ from libs.contracts.segue.v1 import worker_pb2_grpc
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
 from libs.controller.wire.convert import from_proto
-from services.worker.endpoint.draining import Draining
-from services.worker.endpoint.errors import (
-    DeclinedError,
-    InvalidRequestError,
-    NotReadyError,
-)
+from services.worker.endpoint.drain import Drainer
+from services.worker.endpoint.errors import DeclinedError, NotReadyError
 from services.worker.endpoint.fetching import fetch_chunk
 from services.worker.endpoint.interpreter import Interpreter
 from services.worker.endpoint.observer import Observer
-from services.worker.endpoint.outlets import DirectOutlet
-from services.worker.endpoint.requests import NO_TENANT, fault
-from services.worker.handlers import LocalChunks
+from services.worker.endpoint.sinks import StreamSink
+from services.worker.endpoint.validation import validate_request
+from services.worker.kv_transfer.base import LocalChunks
 
 _DEFAULT_DEADLINE_MS = 600_000
+_DEFAULT_TENANT_SALT = "00" * 32
 _RETRY_AFTER_S = 1.0
 
 
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
-    """Runs under `libs.service`, whose interceptor turns ServiceError into status and details."""
+    """Implements the methods documented in worker.proto. An interceptor turns each ServiceError into a gRPC status."""
 
-    def __init__(self, interpreter: Interpreter, observer: Observer, draining: Draining, chunks: LocalChunks) -> None:
-        self._interpreter, self._observer, self._draining, self._chunks = interpreter, observer, draining, chunks
-        # Direct calls are their own tunnels; tunnels count up from 1.
-        self._calls = itertools.count(-1, -1)
+    def __init__(self, interpreter: Interpreter, observer: Observer, drainer: Drainer, chunks: LocalChunks) -> None:
+        self._interpreter = interpreter
+        self._observer = observer
+        self._drainer = drainer
+        self._chunks = chunks
+        # The state machine groups assignments by tunnel id. Direct calls use negative ids, which no tunnel has.
+        self._call_ids = itertools.count(-1, -1)
 
     async def Generate(
         self, request: pb.WorkerGenerateRequest, context: Any
     ) -> AsyncIterator[pb.WorkerGenerateResponse]:
-        if not self._interpreter.machine.epoch:
-            raise NotReadyError
-        offer = self._offer(request, context.time_remaining())
-        outlet = DirectOutlet()
-        self._interpreter.offer(offer, next(self._calls), outlet)
-        if (declined := outlet.declined) is not None:
-            raise DeclinedError(declined.reason, declined.detail, _RETRY_AFTER_S)
+        self._require_registration()
+        offer = self._make_offer(request, context.time_remaining())
+        sink = StreamSink()
+        self._interpreter.offer(offer, next(self._call_ids), sink)
+        if sink.declined is not None:
+            raise DeclinedError(sink.declined.reason, sink.declined.detail, _RETRY_AFTER_S)
         try:
-            while (event := await outlet.receive()) is not None:
-                yield event
+            while (response := await sink.receive()) is not None:
+                yield response
         finally:
-            # The caller has gone, or its deadline is over. After a result this finds nothing.
-            self._interpreter.abandoned(offer.assignment, outlet)
-
-    def _offer(self, message: pb.WorkerGenerateRequest, remaining_s: float | None) -> Offer:
-        request = from_proto(GenerationRequest, message.request)
-        deadline_ms = request.deadline_ms or _DEFAULT_DEADLINE_MS
-        if remaining_s is not None:
-            deadline_ms = min(deadline_ms, int(remaining_s * 1e3))
-        request = replace(
-            request,
-            deadline_ms=deadline_ms,
-            tenant_salt=request.tenant_salt or NO_TENANT,
-            output_start=request.output_start or len(request.tokens),
-        )
-        if (problem := fault(request)) is not None:
-            raise InvalidRequestError(problem[0], remedy=problem[1], values={"request_id": request.request_id})
-        identity = self._observer.identity
-        fingerprint = message.fingerprint or identity.model.fingerprint
-        chain = tuple(from_proto(Node, node) for node in message.chain)
-        tier = Tier.OBJECT if chain else Tier.NONE
-        queue_ms = self._interpreter.runtime.queue().ms
-        epoch = self._interpreter.machine.epoch
-        candidate = Candidate(identity.worker, epoch, fingerprint, tier, queue_ms=queue_ms)
-        assignment = AssignmentId(request.request_id, message.attempt or 1)
-        return Offer(assignment, epoch, request, fingerprint, candidate, chain)
+            self._interpreter.caller_disconnected(offer.assignment, sink)  # No effect after the result.
 
     async def Describe(self, request: pb.DescribeRequest, context: Any) -> pb.DescribeResponse:
-        return self._observer.describe(self._interpreter, self._chunks)
+        return self._observer.describe()
 
     async def Drain(self, request: pb.DrainRequest, context: Any) -> pb.DrainResponse:
-        if not self._interpreter.machine.epoch:
-            # Registration would undo the drain and leave a worker that takes offers but reports unready.
-            raise NotReadyError
-        end = await self._draining.drain(request.grace_ms / 1e3 if request.grace_ms else None)
-        return pb.DrainResponse(clean=end.clean, cancelled=end.cancelled, unpublished=end.unpublished)
+        # A later registration would undo the drain and leave a worker that takes offers but reports unready.
+        self._require_registration()
+        result = await self._drainer.drain(request.grace_ms / 1e3 if request.grace_ms else None)
+        return pb.DrainResponse(clean=result.clean, cancelled=result.cancelled, unpublished=result.unpublished)
 
     async def FetchChunk(self, request: pb.FetchChunkRequest, context: Any) -> AsyncIterator[pb.FetchChunkResponse]:
         async with aclosing(fetch_chunk(request, self._interpreter.machine.epoch, self._chunks)) as pieces:
             async for piece in pieces:
                 yield piece
+
+    def _require_registration(self) -> None:
+        if not self._interpreter.machine.epoch:
+            raise NotReadyError
+
+    def _make_offer(self, message: pb.WorkerGenerateRequest, time_remaining_s: float | None) -> Offer:
+        """Turn a direct call into the offer that a router would have sent, filling in defaults."""
+        request = from_proto(GenerationRequest, message.request)
+        deadline_ms = request.deadline_ms or _DEFAULT_DEADLINE_MS
+        if time_remaining_s is not None:
+            deadline_ms = min(deadline_ms, int(time_remaining_s * 1e3))
+        request = replace(
+            request,
+            deadline_ms=deadline_ms,
+            tenant_salt=request.tenant_salt or _DEFAULT_TENANT_SALT,
+            output_start=request.output_start or len(request.tokens),
+        )
+        validate_request(request)
+        epoch = self._interpreter.machine.epoch
+        fingerprint = message.fingerprint or self._observer.info.model.fingerprint
+        chain = tuple(from_proto(Node, entry) for entry in message.chain)
+        tier = Tier.OBJECT if chain else Tier.NONE
+        # Predicting the actual queue time keeps the offer from being declined as QUEUE_LONGER.
+        queue_ms = self._observer.load().queue_ms
+        candidate = Candidate(self._observer.worker_id, epoch, fingerprint, tier, queue_ms=queue_ms)
+        assignment = AssignmentId(request.request_id, message.attempt or 1)
+        return Offer(assignment, epoch, request, fingerprint, candidate, chain)

@@ -11,13 +11,15 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from libs.contracts.segue.v1 import worker_pb2
 from libs.controller.protocol import TierCost
-from libs.paging.ranges import CheckpointRange
-from services.worker.handlers import (
+from services.worker.engines.base import (
+    CheckpointRange,
+    KVConnector,
+)
+from services.worker.kv_transfer.base import (
     CheckpointCounts,
     DiskUse,
     LandedNode,
     MemoryChanges,
-    PageLeases,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
@@ -40,12 +42,12 @@ class NoRestorer:
 class NoCheckpointer:
     """Gives up every range at once, so that resident routes may be evicted."""
 
-    def __init__(self, leases: PageLeases) -> None:
-        self._leases = leases
+    def __init__(self, engine: KVConnector) -> None:
+        self._engine = engine
 
     def offer(self, what: CheckpointRange) -> None:
         """See Checkpointer."""
-        self._leases.settled(what, durable=False)
+        self._engine.settle_checkpoint(what, durable=False)
 
     def counts(self) -> CheckpointCounts:
         """Nothing is ever pending, dropped or lost: there was never a place for it."""
@@ -94,3 +96,14 @@ class NoTiers:
     def tiers(self) -> Sequence[TierCost]:
         """See TierMeasurements."""
         return ()
+
+
+class NullStorage:
+    """A `KVStorage` that stores nothing."""
+
+    def __init__(self, engine: KVConnector) -> None:
+        self.restorer, self.checkpointer = NoRestorer(), NoCheckpointer(engine)
+        self.local, self.memory, self.measurements = NoChunks(), NoMemory(), NoTiers()
+
+    async def aclose(self) -> None:
+        """Do nothing."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from urllib.parse import urlsplit
 
 import grpc
 
@@ -27,9 +27,13 @@ from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier
 from libs.s3.client import S3Config
 from libs.service.errors import StartError
+from libs.service.metrics import Metrics
 from libs.supervision import spawn
-from services.worker.handlers import MemoryResidency, PageLeases
-from services.worker.kv_transfer.checkpoint.capture import Capturer, PageReader, largest_header
+from services.worker.engines.base import (
+    KVConnector,
+)
+from services.worker.kv_transfer.base import MemoryResidency
+from services.worker.kv_transfer.checkpoint.capture import Capturer, largest_header
 from services.worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from services.worker.kv_transfer.checkpoint.facts import CatalogFacts
 from services.worker.kv_transfer.checkpoint.kept import KeptObjects
@@ -47,14 +51,10 @@ from services.worker.kv_transfer.restore.provider import ContentProvider
 from services.worker.kv_transfer.restore.restorer import ChunkRestorer
 from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
 from services.worker.kv_transfer.restore.sources import Tiers
-from services.worker.kv_transfer.restore.upload import PageWriter, Uploader
 from services.worker.kv_transfer.restore.whole import WholeRestores
+from services.worker.settings import WorkerSettings
 
 _FLUSH_S = 2.0
-
-
-class Pages(PageReader, PageWriter, Protocol):
-    """The KV store as storage sees it."""
 
 
 class StorageError(StartError):
@@ -103,7 +103,7 @@ class StorageCounts:
 
 
 class Storage:
-    """The parts the shell needs (`services.worker.handlers`), their counters, and the `tiers` it reads and closes."""
+    """The parts the shell needs (`services.worker.kv_transfer.base`), their counters, and the `tiers` it reads and closes."""
 
     def __init__(
         self,
@@ -131,6 +131,21 @@ class Storage:
             self._tasks.append(spawn(promoter.run(), name="promoter"))
         self._tasks.append(spawn(uses.run(), name="uses"))
 
+    def export(self, metrics: Metrics) -> None:
+        """Storage's counters, each under its own name."""
+        counts = self.counts
+        metrics.export("store", counts.store)
+        metrics.export("restore", counts.restore)
+        metrics.export("checkpoint", counts.checkpoint)
+        metrics.export("replicas", counts.replicas)
+        metrics.export("placement", counts.placement)
+        metrics.export("peers", counts.peers)
+        metrics.export("serving", counts.serving)
+        if counts.memory is not None:
+            metrics.export("memory", counts.memory)
+        if counts.directory is not None:
+            metrics.export("directory", counts.directory)
+
     async def aclose(self) -> None:
         """Nothing writes to a page, a file or the catalog afterwards."""
         await self.checkpointer.aclose()
@@ -152,14 +167,13 @@ class Storage:
 async def open_storage(
     settings: StorageSettings,
     *,
-    kv: Pages,
+    engine: KVConnector,
     layout: Layout,
     catalog: grpc.aio.Channel,
-    leases: PageLeases,
     prefill: Callable[[], Sequence[PrefillCost]],
     open_peer: Callable[[str], grpc.aio.Channel],
 ) -> Storage:
-    """Inside the event loop that will use it. `prefill`: the runtime's measured costs (`ComputeMeasurements.prefill`).
+    """Inside the event loop that will use it. `prefill`: the runtime's measured costs (`Engine.prefill_costs`).
     `open_peer`: a channel to another worker's HOST:PORT.
 
     Raises StorageError. The catalog's channel stays the caller's.
@@ -195,16 +209,15 @@ async def open_storage(
     node = "" if local is None else local.volume_id
     client = PeerClient(open_peer, limit=settings.restore.fetch_bytes)
     book = PeerBook(catalog, client, node)
-    capturer = Capturer(kv, layout, leases, KeptObjects(memory, local))
+    capturer = Capturer(engine, layout, KeptObjects(memory, local))
     tiers = Tiers(memory, local, store, book.peer_of)
     provider = ContentProvider(tiers, settings.restore, restore_counts, told.present)
-    uploader = Uploader(kv, settings.restore.fragment_bytes, settings.restore.ring_fragments)
     checkpointer = ChunkCheckpointer(
         layout=layout,
         capturer=capturer,
         mover=Mover(memory, local, store, settings.checkpoint.put_timeout_s),
         facts=facts,
-        leases=leases,
+        engine=engine,
         node=node,
         kept=told.present,
         settings=settings.checkpoint,
@@ -214,9 +227,9 @@ async def open_storage(
     meters = {Tier.OBJECT: store.meter, Tier.PEER: client.meter}
     meters |= {} if local is None else {Tier.SSD: local.meter}
     meters |= {} if memory is None else {Tier.RAM: memory.meter}
-    restores = WholeRestores(meters, uploader.meter)
+    restores = WholeRestores(meters, engine.load_meter)
     storage = Storage(
-        ChunkRestorer(layout, provider, uploader, settings.restore, restore_counts, prefill, uses.used, restores),
+        ChunkRestorer(layout, provider, engine, settings.restore, restore_counts, prefill, uses.used, restores),
         checkpointer,
         served,
         journal,
@@ -240,7 +253,6 @@ async def open_storage(
     )
     if local is not None and reporter is not None:
         await asyncio.to_thread(reporter.announce, local.objects())
-    await uploader.probe(layout)
     return storage
 
 
@@ -297,3 +309,33 @@ def _open_directory(settings: DirectorySettings, store: ObjectStoreTier, gone: C
     with suppress(OSError):  # a full disk: the price stays a guess
         local.probe()
     return local
+
+
+def storage_settings(settings: WorkerSettings) -> StorageSettings:
+    """Extract the storage configuration from the worker's settings."""
+    url = urlsplit(settings.s3_endpoint)
+    directory = None
+    if settings.chunk_dir is not None:
+        directory = DirectorySettings(
+            settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free)
+        )
+    return StorageSettings(
+        bucket=S3Config(
+            endpoint=url.netloc,
+            bucket=settings.s3_bucket,
+            access_key=settings.s3_access_key,
+            secret_key=settings.s3_secret_key.get_secret_value(),
+            secure=url.scheme == "https",
+            region=settings.s3_region,
+        ),
+        directory=directory,
+        restore=RestoreSettings(
+            fetch_bytes=int(settings.fetch_bytes),
+            loss_ms=settings.restore_slack_ms,
+            hedge_floor_ms=settings.min_hedge_delay_ms,
+        ),
+        checkpoint=CheckpointSettings(staging_bytes=int(settings.staging_bytes)),
+        memory=int(settings.ram_bytes),
+        max_peer_streams=settings.max_peer_streams,
+        bucket_wait_s=settings.startup_wait_s,
+    )

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from libs.controller.protocol import AssignmentId
 from libs.paging.sizing import GroupSpec, PageSizes
 from libs.paging.tables import GroupPages, NodeFill
-from services.worker.handlers import JobPages
+from services.worker.engines.paged.job import JobPages
 
 Slot = tuple[str, int, int] | None
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
-from services.worker.deadly import DeadlyRuntime, has
+from services.worker.endpoint.fault_injection import DeadlyRuntime, has
 from tests.services.worker.conftest import Process, worker_process
 from tests.services.worker.harness import running
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from libs.controller.protocol import Gone, Tier
-from services.worker.handlers import InMemory, MemoryChanges
+from services.worker.kv_transfer.base import InMemory, MemoryChanges
 from services.worker.worker import Unstored
 from tests.services.worker.harness import running
 

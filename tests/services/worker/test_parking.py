@@ -19,8 +19,8 @@ from libs.paging.admission import Awaited, Wanted, _common
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
-from services.worker.endpoint.parking import Parking
-from services.worker.handlers import Job, QueueState, RestoreEnd, Runtime
+from services.worker.engines.paged.coalescing import Parking
+from services.worker.kv_transfer.base import Job, QueueState, RestoreEnd, Runtime
 from tests.services.worker.harness import SALT, Exchange, Running, routing, running, until
 from tests.services.worker.pool_device import key
 from tests.services.worker.test_restoring import Scripted, chain, scripted

@@ -36,7 +36,8 @@ from libs.paging.restores import Restores
 from libs.paging.route import Continuation, Reservation, Route
 from libs.paging.sizing import GroupSpec, PageSizes
 from libs.paging.tables import NodeFill
-from services.worker.handlers import JobPages, Lease
+from libs.paging.views import PoolLease
+from services.worker.engines.paged.job import JobPages
 from tests.services.worker.pool_device import Device, Slot, key, prefix_marks
 
 PICK = st.integers(0, 1 << 16)
@@ -83,7 +84,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.device = Device(self.groups, SIZES)
         self.jobs: list[Running] = []
         self.ranges: list[CheckpointRange] = []
-        self.leases: list[tuple[Lease, list[list[Slot]]]] = []
+        self.leases: list[tuple[PoolLease, list[list[Slot]]]] = []
         self.stale: list[tuple[int, NodeFill]] = []
         self.number, self.now = 0, 0.0
 

@@ -14,7 +14,7 @@ from libs.controller.protocol import DeclineReason, ResultStatus, Tier, TierToke
 from libs.controller.worker.machine import Phase
 from libs.paging.pool import PagePool
 from libs.tunnel import CloseReason
-from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
+from services.worker.kv_transfer.base import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
 from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoTiers
 from tests.services.worker.harness import SALT, Running, routing, running, until
 

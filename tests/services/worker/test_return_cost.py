@@ -7,7 +7,7 @@ import pytest
 from libs.controller.protocol import PrefillCost, Tier, TierCost
 from libs.paging.eviction import default_return_cost
 from services.worker.engines.echo.model import LAYOUT
-from services.worker.engines.reload_cost import MeasuredReturnCost
+from services.worker.engines.paged.reload_cost import MeasuredReturnCost
 
 PREFILL = (PrefillCost(256, 1.0), PrefillCost(1_024, 2.0))
 SIZE = LAYOUT.restore_bytes(1_000)

@@ -16,7 +16,7 @@ from libs.controller.protocol import (
 )
 from libs.paging.ranges import CheckpointRange
 from libs.service import telemetry
-from services.worker.endpoint.spans import Spans
+from services.worker.endpoint.tracing import Spans
 from services.worker.kv_transfer.null import NoCheckpointer, NoChunks, NoMemory, NoRestorer, NoTiers
 from tests.services.worker.harness import routing, running
 from tests.support.otlp import otlp_receiver

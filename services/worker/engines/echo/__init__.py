@@ -1,1 +1,5 @@
-"""The echo worker: no model, declared costs, declared tokens; everything else is the real worker."""
+"""An engine without a model, for demos and tests: it repeats the prompt at a configured speed.
+
+`model` defines the output tokens and the model's identity. `engine` runs the real scheduler and page pool, and sleeps
+in place of each forward pass.
+"""

@@ -6,36 +6,22 @@ interpreter go; nothing here starts a team of threads beside the decode's.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Protocol
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from libs.continuation.hashing import tokens_sha256
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.object_format import ObjectMetadata
 from libs.continuation.objects import encode_object
-from libs.paging.ranges import CheckpointRange, LeaseHeldError
-from libs.paging.tables import GroupPages
-from services.worker.handlers import Lease, PageLeases
+from services.worker.engines.base import (
+    CheckpointRange,
+    GroupKV,
+    KVConnector,
+)
 from services.worker.kv_transfer.checkpoint.kept import KeptObjects
-
-
-class PageReader(Protocol):
-    """The part of the KV store that checkpoints use (`services.worker.engines.native.runtime.kv.KVStore`)."""
-
-    @property
-    def page_size(self) -> int: ...
-
-    def read(
-        self, group: str, pages: Sequence[int], start_in_first_page: int, n: int
-    ) -> Mapping[int, tuple[Tensor, Tensor]]:
-        """Keys and values `[n, kv_heads, head_dim]` by layer, on the host, complete when it returns."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +45,6 @@ class Captured:
         return sum(found.data.nbytes for found in self.objects)
 
 
-class Busy:
-    """The route's pages are leased just now: try again."""
-
-
 def largest_header(group: LayerGroup) -> int:
     """A bound on the header of the group's objects, bytes."""
     return 1_024 + 256 * len(group.layers)
@@ -76,8 +58,8 @@ def metadata_of(what: CheckpointRange, group: str) -> ObjectMetadata:
 class Capturer:
     """Copies ranges out of the pages, or, where these are gone, out of what this machine has kept of them."""
 
-    def __init__(self, kv: PageReader, layout: Layout, leases: PageLeases, kept: KeptObjects) -> None:
-        self._kv, self._layout, self._leases, self._kept = kv, layout, leases, kept
+    def __init__(self, engine: KVConnector, layout: Layout, kept: KeptObjects) -> None:
+        self._engine, self._layout, self._kept = engine, layout, kept
 
     def size(self, what: CheckpointRange, without: Collection[str] = ()) -> int:
         """Most bytes the objects of a range may have, but for groups in `without`: what staging must admit."""
@@ -88,16 +70,12 @@ class Capturer:
             if group.name not in without
         )
 
-    def capture(self, what: CheckpointRange, without: Collection[str]) -> Captured | Busy | None:
+    def capture(self, what: CheckpointRange, without: Collection[str]) -> Captured | None:
         """The groups that still hold the range, but for those in `without`; None: neither resident nor kept."""
-        try:
-            lease = self._leases.lease(what)
-        except LeaseHeldError:
-            return Busy()
-        if lease is None:
+        groups = self._engine.capture(what, without)
+        if groups is None:
             return self._of_kept(what, without)
-        copied = self._copy(what, lease, without)
-        objects = [self._encode(what, group, layers) for group, layers in copied]
+        objects = [self._encode(what, self._layout.group(name), kv) for name, kv in groups.items()]
         return Captured(what, tokens_sha256(what.tokens), tuple(objects))
 
     def _of_kept(self, what: CheckpointRange, without: Collection[str]) -> Captured | None:
@@ -108,30 +86,8 @@ class Capturer:
         whole = all(group.window or group.name in there or group.name in without for group in self._layout.groups)
         return Captured(what, tokens_sha256(what.tokens), tuple(objects)) if objects and whole else None
 
-    def _copy(
-        self, what: CheckpointRange, lease: Lease, without: Collection[str]
-    ) -> list[tuple[LayerGroup, Mapping[int, tuple[Tensor, Tensor]]]]:
-        try:
-            return [
-                (self._layout.group(held.group), self._read(what, held))
-                for held in lease.groups
-                if held.group not in without
-            ]
-        finally:
-            lease.release()
-
-    def _read(self, what: CheckpointRange, held: GroupPages) -> Mapping[int, tuple[Tensor, Tensor]]:
-        first, slot = divmod(what.start - held.start, self._kv.page_size)
-        count = what.end - what.start
-        last = first - (-(slot + count) // self._kv.page_size)
-        return self._kv.read(held.group, held.pages[first:last], slot, count)
-
-    def _encode(
-        self, what: CheckpointRange, group: LayerGroup, layers: Mapping[int, tuple[Tensor, Tensor]]
-    ) -> StagedObject:
-        keys = {layer: _raw(pair[0]) for layer, pair in layers.items()}
-        values = {layer: _raw(pair[1]) for layer, pair in layers.items()}
-        encoded = encode_object(metadata_of(what, group.name), group, what.tokens, keys, values)
+    def _encode(self, what: CheckpointRange, group: LayerGroup, kv: GroupKV) -> StagedObject:
+        encoded = encode_object(metadata_of(what, group.name), group, what.tokens, kv.keys, kv.values)
         # Writable and aligned, as uploads from host memory want it.
         data = np.empty(encoded.size, np.uint8).data
         at = 0
@@ -139,11 +95,3 @@ class Capturer:
             data[at : at + part.nbytes] = part.cast("B")
             at += part.nbytes
         return StagedObject(encoded.key, data)
-
-
-def _raw(tensor: Tensor) -> memoryview:
-    """A host tensor's values; bfloat16 as its bits."""
-    if tensor.dtype == torch.bfloat16:
-        tensor = tensor.view(torch.int16)
-    view: memoryview = tensor.numpy().data
-    return view

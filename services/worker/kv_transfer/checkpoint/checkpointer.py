@@ -28,11 +28,14 @@ from typing import TypeVar
 from libs.chunks.errors import TierError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
-from libs.paging.ranges import CheckpointRange
 from libs.service.logs import get_logger
 from libs.supervision import spawn
-from services.worker.handlers import CheckpointCounts, PageLeases
-from services.worker.kv_transfer.checkpoint.capture import Busy, Captured, Capturer
+from services.worker.engines.base import (
+    CheckpointRange,
+    KVConnector,
+)
+from services.worker.kv_transfer.base import CheckpointCounts
+from services.worker.kv_transfer.checkpoint.capture import Captured, Capturer
 from services.worker.kv_transfer.checkpoint.facts import CatalogAwayError, CatalogFacts, RefusedError
 from services.worker.kv_transfer.checkpoint.ledger import End, Entry, Ledger, Settlement, Stage
 from services.worker.kv_transfer.checkpoint.mover import Moved, Mover
@@ -45,7 +48,6 @@ log = get_logger(__name__)
 T = TypeVar("T")
 
 _TICK_S = 0.5
-_BUSY_S = 0.005
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 5.0
 _COPIES_LIMIT = 256
@@ -68,7 +70,7 @@ class ChunkCheckpointer:
         capturer: Capturer,
         mover: Mover,
         facts: CatalogFacts,
-        leases: PageLeases,
+        engine: KVConnector,
         node: str,
         kept: Callable[[ObjectKey], None],
         settings: CheckpointSettings,
@@ -76,7 +78,7 @@ class ChunkCheckpointer:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._groups = frozenset(group.name for group in layout.groups)
-        self._capturer, self._mover, self._facts, self._leases = capturer, mover, facts, leases
+        self._capturer, self._mover, self._facts, self._engine = capturer, mover, facts, engine
         self._node, self._kept, self._settings, self._clock = node, kept, settings, clock
         self.metrics = metrics
         self._ledger = Ledger(settings.pending_ranges)
@@ -166,7 +168,7 @@ class ChunkCheckpointer:
                 metrics.dropped_refused += end in (End.REFUSED, End.MISSING_PARENT)
                 metrics.dropped_orphans += end is End.ORPHAN
                 metrics.dropped_queue_full += end is End.QUEUE_FULL
-            self._leases.settled(settlement.what, durable=end.durable)
+            self._engine.settle_checkpoint(settlement.what, durable=end.durable)
         # The first settlement is the cause; any others are its duplicates and descendants.
         if settlements and settlements[0].end in _BACKFILL_AFTER:
             for settlement in settlements:
@@ -174,13 +176,13 @@ class ChunkCheckpointer:
         self._wake()
 
     def _backfill(self, failed: CheckpointRange) -> None:
-        for what in self._leases.backfill(failed):
+        for what in self._engine.backfill(failed):
             self.metrics.backfilled += 1
             self.offer(what)
 
     def _drop_evicted(self) -> None:
         # Children first, so that each range is counted as evicted rather than as an orphan.
-        ended = [one for what in reversed(self._leases.take_evicted()) for one in self._ledger.evicted(what)]
+        ended = [one for what in reversed(self._engine.take_evicted()) for one in self._ledger.evicted(what)]
         # Applied together: a backfill must not join an entry that is about to be dropped.
         if ended:
             self._apply(ended)
@@ -288,10 +290,8 @@ class ChunkCheckpointer:
                 self._staged -= need
                 raise
             self._captured(entry, captured, need)
-            if isinstance(captured, Busy):
-                await asyncio.sleep(_BUSY_S)
 
-    def _captured(self, entry: Entry, captured: Captured | Busy | None, need: int) -> None:
+    def _captured(self, entry: Entry, captured: Captured | None, need: int) -> None:
         # The entry is already settled if an ancestor failed during the copy.
         if isinstance(captured, Captured) and captured.objects and not entry.settled:
             self.metrics.captured_bytes += captured.bytes
@@ -303,12 +303,9 @@ class ChunkCheckpointer:
             self._wake()
             return
         self._staged -= need
-        if isinstance(captured, Busy):
-            self._ledger.back([entry])
-        else:
-            # Nothing to add to a fact that stands is as good as having added it.
-            end = End.NOT_RESIDENT if captured is None or not entry.standing else End.KNOWN
-            self._apply(self._ledger.settle(entry, end))
+        # Nothing to add to a fact that stands is as good as having added it.
+        end = End.NOT_RESIDENT if captured is None or not entry.standing else End.KNOWN
+        self._apply(self._ledger.settle(entry, end))
 
     async def _copy_only(self, what: CheckpointRange) -> None:
         """The fact stands, by somebody else: a copy in our directory spares the next restore the object store."""

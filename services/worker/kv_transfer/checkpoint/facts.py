@@ -15,8 +15,10 @@ import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.paging.ranges import CheckpointRange
 from libs.service.errors import read_error
+from services.worker.engines.base import (
+    CheckpointRange,
+)
 from services.worker.kv_transfer.checkpoint.mover import Moved
 
 _DECIDED = frozenset(

@@ -17,7 +17,9 @@ from libs.chunks.tiers.ssd import SsdTier
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.objects import open_by_key
-from libs.paging.ranges import CheckpointRange
+from services.worker.engines.base import (
+    CheckpointRange,
+)
 
 _WITHIN_S = 10.0
 

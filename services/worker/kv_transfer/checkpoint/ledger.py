@@ -17,7 +17,9 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
-from libs.paging.ranges import CheckpointRange
+from services.worker.engines.base import (
+    CheckpointRange,
+)
 
 _REMEMBERED = 8_192
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from libs.paging.ranges import CheckpointRange
 from libs.service import telemetry
+from services.worker.engines.base import (
+    CheckpointRange,
+)
 from services.worker.kv_transfer.checkpoint.ledger import Settlement
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost
-from services.worker.handlers import RestorePlan
+from services.worker.kv_transfer.base import RestorePlan
 
 
 def compute_ms(prefill: Sequence[PrefillCost], start: int, end: int) -> float:
@@ -35,7 +35,7 @@ def usable_ends(plan: RestorePlan, layout: Layout) -> frozenset[int]:
     start = plan.nodes[0].node.chunk.start if plan.nodes else plan.boundary
     loaded: dict[str, int] = {}
     for node in plan.nodes:
-        for fill in node.fills:
+        for fill in node.ranges:
             loaded[fill.group] = min(loaded.get(fill.group, fill.start), fill.start)
     windows = [(group.window, loaded.get(group.name, plan.boundary)) for group in layout.groups if group.window]
     return frozenset(

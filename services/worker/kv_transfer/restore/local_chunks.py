@@ -13,7 +13,7 @@ from libs.chunks.tiers.base import ObjectBuffer
 from libs.chunks.tiers.ram import RamTier
 from libs.chunks.tiers.ssd import SsdTier
 from libs.contracts.segue.v1 import worker_pb2
-from services.worker.handlers import ChunksBusyError, DiskUse
+from services.worker.kv_transfer.base import ChunksBusyError, DiskUse
 
 PIECE_BYTES = 1 << 20
 _WITHIN_S = 5.0

@@ -16,7 +16,7 @@ from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
 from libs.continuation.objects import view_object
-from services.worker.handlers import InMemory, MemoryChanges
+from services.worker.kv_transfer.base import InMemory, MemoryChanges
 
 _JOURNAL_LENGTH = 16_384
 

@@ -8,8 +8,11 @@ from libs.chunks.tiers.base import ExpectedObject
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.object_format import ObjectMetadata
 from libs.controller.catalog_facts import ReplicaState
-from libs.paging.tables import GroupPages, NodeFill
-from services.worker.handlers import RestorePlan
+from services.worker.engines.base import (
+    ChunkLoad,
+    GroupRange,
+)
+from services.worker.kv_transfer.base import RestorePlan
 
 Identity = tuple[str, str, str, str]
 """(fingerprint, owner, hash, group): what is shared by every content id of one object."""
@@ -36,7 +39,7 @@ class ObjectNeed:
     metadata: ObjectMetadata
     group: LayerGroup
     tokens: tuple[int, ...] = field(repr=False)
-    fill: GroupPages
+    fill: GroupRange
     durable: str
     replicas: tuple[str, ...]
     elsewhere: tuple[Place, ...] = ()
@@ -54,7 +57,7 @@ class ObjectNeed:
         return ExpectedObject(self.metadata, self.group, content, self.tokens)
 
 
-def needs_of(plan: RestorePlan, node: NodeFill, layout: Layout, directory: str) -> tuple[ObjectNeed, ...]:
+def needs_of(plan: RestorePlan, node: ChunkLoad, layout: Layout, directory: str) -> tuple[ObjectNeed, ...]:
     """The objects of one node, by fill; `directory` = UUID of this worker's chunk directory.
 
     Raises IdentityError for a fact that names nothing.
@@ -62,7 +65,7 @@ def needs_of(plan: RestorePlan, node: NodeFill, layout: Layout, directory: str) 
     chunk = node.node.chunk
     receipts = {receipt.group: receipt.content_id for receipt in chunk.receipts}
 
-    def need(fill: GroupPages) -> ObjectNeed:
+    def need(fill: GroupRange) -> ObjectNeed:
         ready = [
             replica
             for replica in node.node.replicas
@@ -78,4 +81,4 @@ def needs_of(plan: RestorePlan, node: NodeFill, layout: Layout, directory: str) 
             tuple(Place(replica.volume_id, replica.content_id) for replica in ready if replica.volume_id != directory),
         )
 
-    return tuple(need(fill) for fill in node.fills)
+    return tuple(need(fill) for fill in node.ranges)

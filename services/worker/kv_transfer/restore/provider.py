@@ -19,7 +19,7 @@ from libs.chunks.tiers.base import TierKind
 from libs.chunks.verification import check_tokens
 from libs.continuation.errors import TokenMismatchError
 from libs.continuation.keys import ObjectKey
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.restore.keeper import Keeper
 from services.worker.kv_transfer.restore.needs import Identity, ObjectNeed
 from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings

@@ -11,7 +11,6 @@ A plan that takes so long that computing would have been the better way (`budget
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -24,13 +23,15 @@ from libs.continuation.errors import IdentityError
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier
 from libs.service import telemetry
-from services.worker.handlers import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
+from services.worker.engines.base import (
+    KVConnector,
+)
+from services.worker.kv_transfer.base import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
 from services.worker.kv_transfer.restore.budget import Budget, usable_ends
 from services.worker.kv_transfer.restore.needs import ObjectNeed, needs_of
 from services.worker.kv_transfer.restore.provider import ContentProvider, Ticket
 from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
 from services.worker.kv_transfer.restore.sources import Localized, NotLocalized
-from services.worker.kv_transfer.restore.upload import Uploader
 from services.worker.kv_transfer.restore.whole import WholeRestores
 
 TIERS = {
@@ -50,7 +51,7 @@ class ChunkRestorer:
         self,
         layout: Layout,
         provider: ContentProvider,
-        uploader: Uploader,
+        engine: KVConnector,
         settings: RestoreSettings,
         counts: RestoreCounts,
         prefill: Callable[[], Sequence[PrefillCost]],
@@ -58,7 +59,7 @@ class ChunkRestorer:
         whole: WholeRestores,
     ) -> None:
         self._whole = whole
-        self._layout, self._provider, self._uploader, self._counts = layout, provider, uploader, counts
+        self._layout, self._provider, self._engine, self._counts = layout, provider, engine, counts
         self._settings, self._prefill, self._used = settings, prefill, used
         self._closing = asyncio.Event()
         self._idle = asyncio.Event()
@@ -111,8 +112,7 @@ class ChunkRestorer:
                             self._counts.too_slow += 1
                             return RestoreOutcome(RestoreEnd.UNAVAILABLE, boundary, "computing is quicker by now")
                         return RestoreOutcome(objects.end, boundary, objects.detail)
-                    if not await self._upload(objects, ahead.needs[index]):
-                        return RestoreOutcome(RestoreEnd.STOPPED, boundary)
+                    await self._engine.load(plan.assignment, node, [found.opened.view for found in objects])
                     boundary = node.node.chunk.end
                     found = self._landed(plan, boundary, objects)
                     brought[found.tier] += found.bytes
@@ -122,22 +122,6 @@ class ChunkRestorer:
                     ahead.done(index)
         self._whole.observe(brought, (time.monotonic() - began) * 1e3)
         return RestoreOutcome(RestoreEnd.DONE, boundary)
-
-    async def _upload(self, objects: Sequence[Localized], needs: Sequence[ObjectNeed]) -> bool:
-        items = [
-            (found.opened.view, need.group, need.metadata.start, need.fill)
-            for found, need in zip(objects, needs, strict=True)
-        ]
-        abort = threading.Event()
-        upload = self._uploader.start(items, abort)
-        try:
-            return await asyncio.shield(upload)
-        except asyncio.CancelledError:
-            abort.set()
-            while not upload.done():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait([upload])
-            raise
 
     def _landed(self, plan: RestorePlan, end: int, objects: Sequence[Localized]) -> LandedNode:
         size = 0
@@ -163,7 +147,6 @@ class ChunkRestorer:
         self._closing.set()
         await self._idle.wait()
         await self._provider.aclose()
-        await asyncio.get_running_loop().run_in_executor(None, self._uploader.close)
 
 
 class _Late:

@@ -11,7 +11,6 @@ class RestoreSettings:
 
     fetches: objects fetched at a time (threads). fetch_bytes: bytes fetched and not yet uploaded. persist_bytes: bytes
     that came from elsewhere waiting to be kept in host memory and chunk directory; beyond it they are not kept.
-    fragment_bytes: size of a pipeline step. ring_fragments: staging buffers where the device is not the host.
     fetch_timeout_s: longest wait for one object. rest_s: how long a source that did not answer is left alone.
     hedges: reads beyond one per object, over all restores, those that were ended and still run included.
     hedge_floor_ms: no read counts as late before. loss_ms, loss_share: what a restore may lose against computing, by
@@ -21,8 +20,6 @@ class RestoreSettings:
     fetches: int = 4
     fetch_bytes: int = 256 << 20
     persist_bytes: int = 128 << 20
-    fragment_bytes: int = 4 << 20
-    ring_fragments: int = 4
     fetch_timeout_s: float = 3.0
     rest_s: float = 5.0
     hedges: int = 2

@@ -39,7 +39,7 @@ from libs.chunks.tiers.ram import RamTier
 from libs.chunks.tiers.ssd import SsdTier
 from libs.chunks.verification import VerifiedObject, open_verified
 from libs.continuation.errors import ObjectError
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.restore.needs import ObjectNeed
 from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
 

@@ -27,14 +27,17 @@ from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc, worker_pb2_grpc
 from libs.controller.catalog_facts import Chunk, Node, Receipt, Replica, ReplicaState
 from libs.controller.protocol import AssignmentId, PrefillCost
+from libs.paging.pool import PagePool
 from libs.paging.ranges import CheckpointRange, LeaseHeldError
-from libs.paging.tables import GroupPages, NodeFill
+from libs.paging.tables import GroupPages
 from libs.s3.client import S3Config
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
+from services.worker.engines.base import ChunkLoad
 from services.worker.engines.native.runtime.kv import KVStore
-from services.worker.handlers import LandedNode, PageLeases, RestoreOutcome, RestorePlan
+from services.worker.engines.native.upload import Uploader
+from services.worker.kv_transfer.base import LandedNode, RestoreOutcome, RestorePlan
 from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
 from services.worker.kv_transfer.placement.settings import PromoterSettings
 from services.worker.kv_transfer.restore.settings import RestoreSettings
@@ -143,6 +146,7 @@ class Pool:
     """The page pool's face towards the checkpointer. `without`: groups that no longer hold the range of that hash."""
 
     pages: PagesOf
+    real: PagePool | None = None
     where: dict[str, tuple[GroupPages, ...]] = field(default_factory=dict)
     leased: set[int] = field(default_factory=set)
     leases: Counter[str] = field(default_factory=Counter)
@@ -170,14 +174,33 @@ class Pool:
             self.leases[wanted.hash] += 1
             return _Lease(self, wanted.route, groups)
 
-    def settled(self, what: CheckpointRange, *, durable: bool) -> None:
+    def __post_init__(self) -> None:
+        self.uploader = Uploader(self.pages.kv)
+        self.load_meter = self.uploader.meter
+
+    async def load(self, assignment, chunk, objects) -> None:
+        # `Bench.plan` puts GroupPages into `ranges`, so they name their own destination.
+        await self.uploader.upload(chunk.ranges, objects)
+
+    def capture(self, token_range, skip_groups=()):
+        lease = (self.real or self).lease(token_range)
+        if lease is None:
+            return None
+        try:
+            return {held.group: self.pages.kv.export(held) for held in lease.groups if held.group not in skip_groups}
+        finally:
+            lease.release()
+
+    def settle_checkpoint(self, what: CheckpointRange, *, durable: bool) -> None:
         self.ends.append((what, durable))
+        if self.real:
+            self.real.settled(what, durable=durable)
 
     def take_evicted(self) -> Sequence[CheckpointRange]:
-        return ()
+        return self.real.take_evicted() if self.real else ()
 
     def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
-        return ()
+        return self.real.backfill(failed) if self.real else ()
 
     def outcome(self, what: CheckpointRange) -> list[bool]:
         return [durable for found, durable in self.ends if found is what]
@@ -222,7 +245,7 @@ class Bench:
             OWNER,
             boundary,
             tuple(
-                NodeFill(node, tuple(tokens[node.chunk.start : node.chunk.end]), tuple(filled))
+                ChunkLoad(node, tuple(tokens[node.chunk.start : node.chunk.end]), tuple(filled))
                 for node, filled in zip(nodes, fills, strict=True)
             ),
         )
@@ -282,10 +305,11 @@ async def worker(
     memory: int = 0,
     prefill: Callable[[], Sequence[PrefillCost]] = list,
     promoter: PromoterSettings | None = None,
-    leases: PageLeases | None = None,
+    leases: PagePool | None = None,
 ) -> AsyncIterator[Bench]:
     pages = pages or PagesOf(model.layout, seed=seed, filled=filled)
-    pool = Pool(pages)
+    pool = Pool(pages, leases)
+    await pool.uploader.probe(model.layout)
     channel = open_channel(catalog, Transport())
     settings = StorageSettings(
         bucket,
@@ -298,10 +322,9 @@ async def worker(
     )
     storage = await open_storage(
         settings,
-        kv=pages.kv,
+        engine=pool,
         layout=model.layout,
         catalog=channel,
-        leases=leases or pool,
         prefill=prefill,
         open_peer=lambda address: open_channel(address, Transport()),
     )
@@ -311,6 +334,7 @@ async def worker(
         async with asyncio.timeout(30):
             await storage.aclose()
         await channel.close()
+        pool.uploader.close()
         assert not pool.leased
 
 

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from libs.continuation.layout import LayerSpec, Layout
 from libs.controller.catalog_facts import Chunk, Node
 from libs.controller.protocol import AssignmentId, PrefillCost
-from libs.paging.tables import GroupPages, NodeFill
-from services.worker.handlers import RestorePlan
+from libs.paging.tables import GroupPages
+from services.worker.engines.base import ChunkLoad
+from services.worker.kv_transfer.base import RestorePlan
 from services.worker.kv_transfer.restore.budget import Budget, compute_ms, usable_ends
 
 FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
@@ -31,7 +32,7 @@ def plan_of(layout: Layout, chunks: int, start: int = 0) -> RestorePlan:
             if not group.window or high > end - group.window
         ]
         node = Node(Chunk(f"{index:064x}", "00" * 32, low, high))
-        nodes.append(NodeFill(node, tuple(range(256)), tuple(fills)))
+        nodes.append(ChunkLoad(node, tuple(range(256)), tuple(fills)))
     return RestorePlan(AssignmentId("r", 1), "ab" * 32, "cd" * 16, end, tuple(nodes))
 
 

@@ -21,7 +21,7 @@ from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
 from services.catalog.gc.ownership import BucketOwnership
 from services.worker.engines.native.runtime.kv import KVStore
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.checkpoint.capture import Capturer
 from services.worker.kv_transfer.checkpoint.mover import Mover
 from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import FULL, PagesOf, at, draw_tokens, same, worker
@@ -56,7 +56,7 @@ async def test_what_was_given_up_is_published_by_the_drain(catalog, model, bucke
             outcome, _ = await other.restore(plan)
             assert outcome.end is RestoreEnd.DONE
             for fill in plan.nodes:
-                for held in fill.fills:
+                for held in fill.ranges:
                     start = max(held.start, fill.node.chunk.start)
                     assert same(source, where[fill.node.chunk.hash], fresh, held, start, held.end)
 

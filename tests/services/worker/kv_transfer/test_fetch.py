@@ -15,7 +15,7 @@ from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.errors import AbortedError, MissingObjectError, TierTimeoutError, UnreachableError
 from libs.chunks.tiers.base import OwnedBuffer, TierKind, Transfer
 from libs.paging.tables import GroupPages
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.restore.needs import ObjectNeed
 from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
 from services.worker.kv_transfer.restore.sources import Fetch, Localized, Sources, Tiers

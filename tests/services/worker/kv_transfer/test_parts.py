@@ -21,13 +21,13 @@ from libs.continuation.objects import encode_object, view_object
 from libs.contracts.segue.v1 import worker_pb2
 from libs.controller.protocol import PrefillCost, Tier
 from libs.paging.tables import GroupPages
+from services.worker.engines.native.fragments import fragments
 from services.worker.engines.native.runtime.kv import KVStore
+from services.worker.engines.native.upload import InPlace, PinnedRing, Uploader
 from services.worker.kv_transfer.checkpoint.capture import Capturer, largest_header
 from services.worker.kv_transfer.checkpoint.kept import KeptObjects
-from services.worker.kv_transfer.restore.fragments import fragments
 from services.worker.kv_transfer.restore.local_chunks import PIECE_BYTES, ServedChunks
 from services.worker.kv_transfer.restore.measurements import MAX_TOKENS, StorageMeasurements, break_even
-from services.worker.kv_transfer.restore.upload import InPlace, PinnedRing, Uploader
 from services.worker.kv_transfer.restore.whole import WholeRestores
 from tests.libs.chunks.samples import sample
 from tests.services.worker.kv_transfer.rig import LAYOUT, Model, PagesOf, Pool, draw_tokens
@@ -151,7 +151,7 @@ def test_captures_are_what_was_in_the_pages(dtype):
     pool = Pool(pages)
     what = model.ranges(draw_tokens(256 + 48, 4))[1]
     pool.hold([what])
-    capturer = Capturer(pages.kv, layout, pool, KeptObjects(None, None))
+    capturer = Capturer(pool, layout, KeptObjects(None, None))
     captured = capturer.capture(what, ())
     assert {found.key.group for found in captured.objects} == {group.name for group in layout.groups}
     assert not pool.leased and captured.bytes <= capturer.size(what) <= captured.bytes * 1.2

@@ -11,7 +11,7 @@ from minio import Minio
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.protocol import Tier
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.placement.settings import PromoterSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
@@ -171,7 +171,7 @@ async def test_removals_are_done_and_confirmed(catalog, model, bucket, tmp_path,
     async with worker(model, tmp_path / "b", bucket, catalog.target, memory=64 << 20) as other:
         await other.restore(other.plan(stored, TOKENS))
         counts = other.storage.counts
-        objects = sum(len(fill.fills) for fill in other.plan(stored, TOKENS).nodes)
+        objects = sum(len(fill.ranges) for fill in other.plan(stored, TOKENS).nodes)
         await until(lambda: counts.restore.persisted == counts.restore.remembered == objects)
         promoter = next(task for task in other.storage._tasks if task.get_name() == "promoter")
         assert not promoter.done()

@@ -14,7 +14,7 @@ from minio import Minio
 
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import Tier
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.restore.settings import RestoreSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import PagesOf, at, draw_tokens, same, worker
@@ -73,7 +73,7 @@ async def test_a_damaged_file_is_replaced_from_the_bucket(catalog, model, bucket
         counts = other.storage.counts
         assert counts.restore.corrupt == 2 and counts.directory.quarantined == 2
         for fill in plan.nodes:
-            for held in fill.fills:
+            for held in fill.ranges:
                 start = max(held.start, fill.node.chunk.start)
                 assert same(pages, pool.where[fill.node.chunk.hash], target, held, start, held.end)
         await until(lambda: len(files_of(folder, nodes[3])) == 2)  # good copies took their places
@@ -163,7 +163,7 @@ async def test_many_for_one_object_fetch_it_once(catalog, model, bucket, tmp_pat
     _, _, nodes = stored
     async with worker(model, tmp_path / "b", bucket, catalog.target, pages=PagesOf(pages=1024)) as other:
         plans = [other.plan(nodes, TOKENS) for _ in range(6)]
-        objects = sum(len(node.fills) for node in plans[0].nodes)
+        objects = sum(len(node.ranges) for node in plans[0].nodes)
         results = await asyncio.gather(*(other.restore(plan) for plan in plans))
         assert all(outcome.end is RestoreEnd.DONE for outcome, _ in results)
         counts = other.storage.counts
@@ -250,7 +250,7 @@ async def test_a_cancelled_restore_waits_for_its_upload(catalog, model, bucket, 
     pages = PagesOf(seed=5)
     async with worker(model, tmp_path / "b", bucket, catalog.target, pages=pages) as other:
         slow = SlowPages(pages)
-        other.storage.restorer._uploader._kv = slow
+        other.pool.uploader._kv = slow
         running = asyncio.ensure_future(other.restore(other.plan(nodes, TOKENS)))
         await asyncio.to_thread(slow.entered.wait, 10)
         for _ in range(3):
@@ -272,7 +272,7 @@ async def test_close_waits_for_uploads_and_ends_the_rest(catalog, model, bucket,
     pages = PagesOf(seed=5)
     async with worker(model, tmp_path / "b", bucket, catalog.target, pages=pages) as other:
         slow = SlowPages(pages)
-        other.storage.restorer._uploader._kv = slow
+        other.pool.uploader._kv = slow
         running = asyncio.ensure_future(other.restore(other.plan(nodes, TOKENS)))
         await asyncio.to_thread(slow.entered.wait, 10)
         closing = asyncio.ensure_future(other.storage.restorer.aclose())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from libs.controller.protocol import Tier
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import FULL, WINDOWED, PagesOf, draw_tokens, same, worker
 
@@ -17,7 +17,7 @@ def exact(source, pool, target, plan, upto=None) -> bool:
         )
         for fill in plan.nodes
         if upto is None or fill.node.chunk.end <= upto
-        for pages in fill.fills
+        for pages in fill.ranges
     )
 
 
@@ -64,7 +64,7 @@ async def test_windowed_groups_only_where_the_plan_says(catalog, model, bucket, 
         outcome, landed = await one.restore(plan)
         assert outcome.end is RestoreEnd.DONE and before == 0
         fulls, windows = len(nodes), 2
-        assert sum(len(node.fills) for node in plan.nodes) == fulls + windows
+        assert sum(len(node.ranges) for node in plan.nodes) == fulls + windows
         assert exact(one.pages, one.pool, one.pages, plan)
         assert {node.tier for node in landed} == {Tier.SSD}
 

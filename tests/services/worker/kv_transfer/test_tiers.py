@@ -14,7 +14,7 @@ import pytest
 from libs.chunks.tiers import ssd_files
 from libs.controller.catalog_facts import Replica, ReplicaState
 from libs.controller.protocol import PrefillCost, Tier
-from services.worker.handlers import RestoreEnd
+from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.restore.settings import RestoreSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.conftest import register
@@ -34,7 +34,7 @@ def exact(source, pool, target, plan) -> bool:
             source, pool.where[fill.node.chunk.hash], target, pages, max(pages.start, fill.node.chunk.start), pages.end
         )
         for fill in plan.nodes
-        for pages in fill.fills
+        for pages in fill.ranges
     )
 
 
@@ -67,7 +67,7 @@ async def test_what_was_checkpointed_comes_from_memory(catalog, model, bucket, t
     async with worker(model, tmp_path / "a", bucket, catalog.target, seed=1, memory=MEMORY) as one:
         nodes = await written(one)
         fresh = PagesOf(filled=False, seed=9)
-        one.storage.restorer._uploader._kv = fresh.kv
+        one.pool.uploader._kv = fresh.kv
         one_pages, one.pages = one.pages, fresh
         plan = one.plan(nodes, TOKENS)
         outcome, landed = await one.restore(plan)
@@ -97,7 +97,7 @@ async def test_what_was_fetched_is_in_memory_the_next_time(catalog, model, bucke
             outcome, landed = await other.restore(plan)
             assert outcome.end is RestoreEnd.DONE and {node.tier for node in landed} == {tier}
             assert exact(source, pool, fresh, plan)
-            objects = sum(len(node.fills) for node in plan.nodes)
+            objects = sum(len(node.ranges) for node in plan.nodes)
             await until(lambda: counts.restore.remembered == objects)  # noqa: B023
         assert counts.store.gets == objects
         # Windowed groups were brought for the end only, and that is what is told.
@@ -129,7 +129,7 @@ async def test_damage_in_memory_is_found_and_the_disk_taken(catalog, model, buck
         assert outcome.end is RestoreEnd.DONE
         assert [node.tier for node in landed] == [Tier.RAM, Tier.SSD, Tier.RAM, Tier.RAM, Tier.RAM]
         assert exact(one.pages, one.pool, one.pages, plan)
-        asked = sum(fill.node.chunk.hash == nodes[1].chunk.hash for fill in plan.nodes for _ in fill.fills)
+        asked = sum(fill.node.chunk.hash == nodes[1].chunk.hash for fill in plan.nodes for _ in fill.ranges)
         assert one.storage.counts.memory.quarantined == one.storage.counts.restore.corrupt == asked
         assert nodes[1].chunk.hash in {*one.storage.memory.since(before).went, *one.storage.memory.since(before).came}
 
@@ -173,7 +173,7 @@ async def test_from_a_peer(catalog, model, bucket, tmp_path, content):
             counts, served = other.storage.counts, one.storage.counts
             assert counts.restore.bytes_peer == counts.peers.read_bytes == served.serving.served_bytes
             assert served.memory.read_bytes == served.serving.served_bytes and served.directory.read_bytes == 0
-            objects = sum(len(node.fills) for node in plan.nodes)
+            objects = sum(len(node.ranges) for node in plan.nodes)
             await until(lambda: counts.restore.persisted == counts.restore.remembered == objects)
             assert served.memory.leases == served.directory.leases == 0
 
@@ -382,7 +382,7 @@ async def test_a_full_disk_costs_copies_and_nothing_else(catalog, model, bucket,
         outcome, landed = await one.restore(plan)
         assert outcome.end is RestoreEnd.DONE and {node.tier for node in landed} == {Tier.OBJECT}
         assert exact(one.pages, one.pool, one.pages, plan)
-        objects = sum(len(node.fills) for node in plan.nodes)
+        objects = sum(len(node.ranges) for node in plan.nodes)
         await until(lambda: counts.restore.persist_dropped == objects)
         assert counts.directory.used_bytes == 0 and not list((tmp_path / "a" / "tmp").iterdir())
     monkeypatch.setattr(ssd_files, "write_all", write_all)

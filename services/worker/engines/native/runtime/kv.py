@@ -27,6 +27,10 @@ import torch
 from torch import Tensor
 
 from libs.continuation.layout import LayerGroup, Layout
+from libs.paging.tables import GroupPages
+from services.worker.engines.base import (
+    GroupKV,
+)
 
 LayerKV = tuple[Tensor, Tensor]
 """Keys and values of one layer, each `[tokens, kv_heads, head_dim]`, contiguous, on the host."""
@@ -102,6 +106,14 @@ class KVStore:
             )
             for layer in self.layout.group(group).layers
         }
+
+    def export(self, source: GroupPages) -> GroupKV:
+        """Copy a token range to host buffers for a checkpoint."""
+        layers = self.read(source.group, source.pages, 0, source.end - source.start)
+        return GroupKV(
+            {layer: _host_view(keys).data for layer, (keys, _) in layers.items()},
+            {layer: _host_view(values).data for layer, (_, values) in layers.items()},
+        )
 
     def write(self, group: str, pages: Sequence[int], start_in_first_page: int, tensors: Mapping[int, LayerKV]) -> None:
         """Uploads tokens into pages, for the layers given. The pages must belong to the caller alone."""

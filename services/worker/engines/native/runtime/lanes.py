@@ -7,12 +7,20 @@ device state, the page tables, is uploaded when the job gets its lane and then o
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
 
-from services.worker.engines.native.runtime.job import Event, Finished, Job, Prefilled, Token
+from libs.controller import protocol
+from libs.controller.protocol import FinishReason
+from services.worker.engines.base import (
+    EngineEvent,
+    JobEnded,
+    PrefillFinished,
+    PrefillProgress,
+    TokensGenerated,
+)
 from services.worker.engines.native.runtime.sampling import SamplerState, TokenLogprobs
 from services.worker.engines.native.runtime.step import Span
-from services.worker.engines.scheduler import LaneView
+from services.worker.engines.paged.job import Job
+from services.worker.engines.paged.scheduler import LaneView
 
 
 class Lane:
@@ -23,7 +31,9 @@ class Lane:
         self.job = job
         self.sampler = sampler
         self.admitted = admitted
-        self.tokens = list(job.tokens)
+        self.tokens = list(job.request.tokens)
+        self.start = computed
+        self.rows_ahead = 0
         self.computed = computed
         self.generated = 0
         self.primed = False
@@ -42,23 +52,30 @@ class Lane:
         end = self.computed + count
         return Span(self.index, self.computed, self.tokens[self.computed : end], end == len(self.tokens))
 
-    def fed(self, span: Span, ahead: int = 0) -> Sequence[Event]:
-        """Books the rows of a span as computed. A prompt's rows are reported, with those of others that were ahead; a
-        decoding lane's by its Token.
-        """
-        reading = span.start < len(self.job.tokens)
+    def fed(self, span: Span, ahead: int = 0) -> Sequence[EngineEvent]:
+        """Record a computed span. `ahead` counts the prompt tokens of earlier jobs in the same step."""
         self.computed = span.end
-        return (Prefilled(self.job.key, self.computed, ahead),) if reading else ()
+        if self.generated:
+            return ()
+        self.rows_ahead += ahead
+        if self.pending:
+            return (PrefillProgress(self.job.assignment, self.computed),)
+        return (PrefillFinished(self.job.assignment, self.computed - self.start),)
 
-    def drew(self, token: int, logprobs: TokenLogprobs | None) -> Sequence[Event]:
-        """Appends the token drawn from the last row of a span just fed; with Finished where it was the last one."""
+    def drew(self, token: int, logprobs: TokenLogprobs | None) -> Sequence[EngineEvent]:
+        """Append a sampled token, and end the job if it was the last one."""
         self.tokens.append(token)
         self.sampler.advance(token)
         self.generated += 1
-        event = Token(self.job.key, token, self.generated - 1, self.computed, logprobs)
-        reason: Literal["stop", "length"] | None = None
-        if token in self.job.stop_token_ids:
-            reason = "stop"
-        elif self.generated == self.job.max_new_tokens:
-            reason = "length"
-        return (event,) if reason is None else (event, Finished(self.job.key, reason, self.computed))
+        assignment, request = self.job.assignment, self.job.request
+        event = TokensGenerated(assignment, (token,), () if logprobs is None else (_to_protocol(logprobs),))
+        if token in request.stop_token_ids:
+            return (event, JobEnded(assignment, FinishReason.STOP))
+        if self.generated == request.max_new_tokens:
+            return (event, JobEnded(assignment, FinishReason.LENGTH))
+        return (event,)
+
+
+def _to_protocol(logprobs: TokenLogprobs) -> protocol.TokenLogprobs:
+    ids = tuple(token for token, _ in logprobs.top)
+    return protocol.TokenLogprobs(logprobs.chosen, ids, tuple(value for _, value in logprobs.top))

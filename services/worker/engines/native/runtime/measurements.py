@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from heapq import heapify, heapreplace
 
 _ALPHA = 0.1  # share of the older samples that one of weight 1 replaces
 _MOST = 2.0  # times the recent mean that a sample counts at most
@@ -79,6 +78,10 @@ class Measurements:
     waiting_jobs: int = 0
     pending_prompts: tuple[tuple[int, int], ...] = ()
     elapsed_ms: float = 0.0
+    running_budgets: tuple[int, ...] = ()
+    """Tokens that each running job may still generate."""
+    waiting_budgets: tuple[int, ...] = ()
+    """Tokens that each queued job may generate, in queue order."""
 
 
 def length_bucket(length: int) -> int:
@@ -163,21 +166,6 @@ def whole_prompts(timings: Sequence[tuple[int, Timing]], budget: int) -> list[tu
 def prompts_ms(timings: Sequence[tuple[int, Timing]], prompts: Sequence[tuple[int, int]], budget: int) -> float:
     """Of all rows of these prompts: (tokens still to be fed, length they lead to)."""
     return sum(rows_ms(timings, length - tokens, length, budget) for tokens, length in prompts)
-
-
-def turnover(running: Sequence[int], waiting: Sequence[int], lanes: int, coming: int = 0) -> int:
-    """Decode steps until there is a lane for one more job, behind those that wait. Of both: steps each may take;
-    `coming`: so many more wait, of which that is not known: as much as the others.
-    """
-    known = [*running, *waiting]
-    queued = [*waiting, *[sum(known) // max(1, len(known))] * coming]
-    if len(running) + len(queued) < lanes:
-        return 0
-    ends = [0] * (lanes - len(running)) + sorted(running)
-    heapify(ends)
-    for steps in queued:
-        heapreplace(ends, ends[0] + steps)
-    return ends[0]
 
 
 def ahead_ms(found: Measurements, coming: Sequence[int], budget: int) -> float:

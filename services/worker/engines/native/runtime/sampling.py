@@ -25,6 +25,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from libs.controller import protocol
 from services.worker.engines.native.runtime.errors import NotFiniteError, RuntimeRefusalError
 from services.worker.engines.native.runtime.philox import uniform
 
@@ -60,6 +61,22 @@ class Sampling:
     logit_bias: tuple[tuple[int, float], ...] = ()
     logprobs: int | None = None
     seed: int = 0
+
+    @staticmethod
+    def from_request(params: protocol.Sampling) -> Sampling:
+        """Convert a request's parameters, where 0 means "off", to neutral values."""
+        return Sampling(
+            temperature=params.temperature,
+            top_p=params.top_p or 1.0,
+            top_k=params.top_k,
+            min_p=params.min_p,
+            repetition_penalty=params.repetition_penalty or 1.0,
+            presence_penalty=params.presence_penalty,
+            frequency_penalty=params.frequency_penalty,
+            logit_bias=params.logit_bias,
+            logprobs=None if not params.logprobs else (0 if params.logprobs == 1 else params.logprobs),
+            seed=params.seed,
+        )
 
     def validate(self, vocab: int) -> None:
         """Raises RuntimeRefusalError naming the first field outside its range."""

@@ -5,29 +5,27 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from types import TracebackType
 from typing import Any
 
 import torch
 
-from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.job import (
-    Event,
-    Failed,
-    Finished,
-    FixedPages,
-    Job,
-    JobPages,
-    Prefilled,
-    Quiesced,
-    Token,
+from libs.controller import protocol
+from libs.controller.protocol import GenerationRequest
+from libs.paging.tables import JobStart
+from services.worker.engines.base import (
+    EngineEvent,
+    JobEnded,
+    TokensGenerated,
 )
+from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.kv import KVStore
 from services.worker.engines.native.runtime.loop import DeviceLoop
 from services.worker.engines.native.runtime.sampling import Sampling
 from services.worker.engines.native.runtime.step import first_page
-from services.worker.engines.scheduler import Budgets
+from services.worker.engines.paged.job import Job, JobPages
+from services.worker.engines.paged.scheduler import Budgets
 
 PAGE = 16
 DEADLINE_S = 60.0
@@ -57,6 +55,24 @@ class Subject:
 
 
 @dataclass
+class FixedPages:
+    """Page tables that never change. `ends` records the position that each step reached."""
+
+    tables: Mapping[str, Sequence[int]]
+    start: int = 0
+    ends: list[int] = field(default_factory=list)
+
+    def begin(self) -> JobStart:
+        return JobStart(self.start, ())
+
+    def prepare(self, end: int) -> Sequence[str]:
+        return ()
+
+    def computed(self, end: int) -> None:
+        self.ends.append(end)
+
+
+@dataclass
 class Harness:
     """Runs jobs over a store whose free pages are shuffled, so that no table is ever contiguous by luck."""
 
@@ -66,8 +82,8 @@ class Harness:
     pages: int = 1400
     max_context: int = 4096
     max_jobs: int = 64
-    on_events: Callable[[Sequence[Event]], None] | None = None
-    batches: list[list[Event]] = field(default_factory=list)
+    on_events: Callable[[Sequence[EngineEvent]], None] | None = None
+    batches: list[list[EngineEvent]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         layout = self.subject.model.identity.layout
@@ -94,21 +110,21 @@ class Harness:
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
         self.loop.close(DEADLINE_S)
 
-    def sink(self, events: Sequence[Event]) -> None:
+    def sink(self, events: Sequence[EngineEvent]) -> None:
         if self.on_events is not None:
             self.on_events(events)
         with self.changed:
             self.batches.append(list(events))
             self.changed.notify_all()
 
-    def events(self, key: Hashable) -> list[Event]:
-        return [event for batch in list(self.batches) for event in batch if event.key == key]
+    def events(self, key: Hashable) -> list[EngineEvent]:
+        return [event for batch in list(self.batches) for event in batch if event.assignment == key]
 
     def output(self, key: Hashable) -> list[int]:
-        return [event.token for event in self.events(key) if isinstance(event, Token)]
+        return [event.tokens[0] for event in self.events(key) if isinstance(event, TokensGenerated)]
 
-    def ended(self, key: Hashable) -> Event | None:
-        found = [event for event in self.events(key) if isinstance(event, Finished | Quiesced | Failed)]
+    def ended(self, key: Hashable) -> EngineEvent | None:
+        found = [event for event in self.events(key) if isinstance(event, JobEnded)]
         assert len(found) <= 1, "a job ends once"
         return found[0] if found else None
 
@@ -119,7 +135,7 @@ class Harness:
     def finish(self, *keys: Hashable) -> None:
         self.wait(lambda: all(self.ended(key) is not None for key in keys))
 
-    def seen(self, key: Hashable, kind: type[Prefilled] | type[Token], count: int = 1) -> None:
+    def seen(self, key: Hashable, kind: type[EngineEvent], count: int = 1) -> None:
         self.wait(lambda: sum(isinstance(event, kind) for event in self.events(key)) >= count)
 
     def tables(self, tokens: int) -> dict[str, list[int]]:
@@ -142,24 +158,26 @@ class Harness:
     ) -> Job:
         if pages is None:
             pages = self.tables(len(tokens) + new)
-        return Job(
-            key=key,
-            tokens=tokens,
-            computed=computed,
-            pages=FixedPages(pages) if isinstance(pages, Mapping) else pages,
-            max_new_tokens=new,
-            output_start=len(tokens) if output_start is None else output_start,
-            sampling=sampling or Sampling(),
-            stop_token_ids=frozenset(stop),
-            choice=choice,
+        params = asdict(sampling or Sampling())
+        params["logprobs"] = 0 if params["logprobs"] is None else max(1, params["logprobs"])
+        request = GenerationRequest(
+            str(key),
+            "",
+            tuple(tokens),
+            len(tokens) if output_start is None else output_start,
+            new,
+            sampling=protocol.Sampling(**params),
+            stop_token_ids=tuple(stop),
+            choice_index=choice,
         )
+        return Job(key, request, FixedPages(pages, computed) if isinstance(pages, Mapping) else pages, computed)
 
     def run(self, job: Job) -> list[int]:
         self.loop.submit(job)
-        self.finish(job.key)
-        ended = self.ended(job.key)
-        assert isinstance(ended, Finished), ended
-        return self.output(job.key)
+        self.finish(job.assignment)
+        ended = self.ended(job.assignment)
+        assert ended.finish_reason, ended
+        return self.output(job.assignment)
 
     def forget_behind_window(self, tables: Mapping[str, Sequence[int]], position: int) -> dict[str, list[int]]:
         """The tables with every entry that a query at `position` may not need replaced by a hole."""

@@ -70,7 +70,7 @@ async def test_cuda_failure_while_loading_suggests_cpu(
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(engine, "load", Mock(side_effect=RuntimeError("CUDA error: no kernel image\nmore advice")))
     with pytest.raises(StartError, match=r"\A.*no kernel image.*driver.*--device cpu\Z"):
-        await engine.model_engine(WorkerSettings(model=str(folders["tiny"])), Mock(), Mock())
+        await engine.load_native_engine(WorkerSettings(model=str(folders["tiny"])))
 
 
 async def test_cuda_failure_while_allocating_suggests_cpu(
@@ -78,9 +78,7 @@ async def test_cuda_failure_while_allocating_suggests_cpu(
 ) -> None:
     monkeypatch.setattr(engine, "KVStore", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
-        await engine.engine_of(
-            WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA), Mock(), Mock()
-        )
+        engine.build_native_engine(WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA))
 
 
 def test_cpu_errors_pass_through() -> None:

@@ -7,7 +7,11 @@ import random
 import pytest
 import torch
 
-from services.worker.engines.native.runtime.job import Finished, Prefilled, Token
+from libs.controller.protocol import FinishReason
+from services.worker.engines.base import (
+    PrefillFinished,
+    PrefillProgress,
+)
 from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
 
 TIE = 1e-4
@@ -36,7 +40,7 @@ def test_eight_mixed_lanes(subjects: dict[str, Subject], family: str) -> None:
         harness.finish(*prompts)
         measured = harness.loop.measurements()
         for key, prompt in prompts.items():
-            assert isinstance(harness.ended(key), Finished)
+            assert harness.ended(key).finish_reason
             assert subject.worst_gap(prompt, harness.output(key)) < TIE
     assert max(measured.decode_step_ms, default=0) > 1 or measured.prefill_beside_decode_token_ms
     assert measured.primed_rows == len(prompts), "tables are uploaded once per job, never for a decode"
@@ -56,7 +60,9 @@ def test_continues_from_resident_pages(tiny: Subject, harness: Harness, boundary
     first = harness.run(harness.job("first", prompt, 20, pages=tables))
     holes = harness.forget_behind_window(tables, boundary)
     again = harness.run(harness.job("again", prompt, 20, pages=holes, computed=boundary))
-    assert [event for event in harness.events("again") if isinstance(event, Prefilled)][-1].computed == 1200
+    assert [event for event in harness.events("again") if isinstance(event, PrefillFinished)][
+        -1
+    ].computed_tokens == 1200 - boundary
     assert tiny.worst_gap(prompt, first) < TIE
     assert tiny.worst_gap(prompt, again) < TIE
 
@@ -115,16 +121,13 @@ def test_stop_and_boundaries_of_events(tiny: Subject, harness: Harness) -> None:
     prompt = tiny.prompt(150, seed=8)
     free = harness.run(harness.job("free", prompt, 30))
     stop = free[10]
-    output = harness.run(harness.job("stopped", prompt, 30, stop=[stop]))
+    job = harness.job("stopped", prompt, 30, stop=[stop])
+    output = harness.run(job)
     assert output == free[: free.index(stop) + 1]
     ended = harness.ended("stopped")
-    assert isinstance(ended, Finished)
-    assert ended.reason == "stop"
-    assert ended.computed == len(prompt) + len(output) - 1, "the last token has no state"
-    assert [event.computed for event in harness.events("stopped") if isinstance(event, Prefilled)] == [64, 128, 150]
-    tokens = [event for event in harness.events("stopped") if isinstance(event, Token)]
-    assert [event.index for event in tokens] == list(range(len(output)))
-    assert [event.computed for event in tokens] == [150 + index for index in range(len(output))]
+    assert ended.finish_reason is FinishReason.STOP
+    assert job.pages.ends == [64, 128, *range(150, 150 + len(output))], "the last token has no state"
+    assert [event.end for event in harness.events("stopped") if isinstance(event, PrefillProgress)] == [64, 128]
 
 
 def test_store_holds_the_keys_of_a_plain_cache(tiny: Subject, harness: Harness) -> None:

@@ -1,7 +1,6 @@
 """A broken device stops the worker; bad requests do not."""
 
 import weakref
-from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
@@ -10,26 +9,18 @@ import torch
 from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.attention import StepState
 from services.worker.engines.native.runtime.errors import DeviceFailedError, RuntimeClosedError
-from services.worker.engines.native.runtime.job import Failed, Quiesced
 from tests.services.worker.engines.native.harness import Harness, Subject
-from tests.services.worker.engines.native.test_serial import serialized
 from tests.support.crashes import recorded_crashes
 
-MakeHarness = Callable[[Subject], Harness]
-both_loops = pytest.mark.parametrize(
-    "make", [lambda subject: Harness(subject, lanes=1), serialized], ids=["batched", "serialized"]
-)
 
-
-@both_loops
 @pytest.mark.parametrize("symptom", ["illegal memory access", "NaN"])
 async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
-    tiny: Subject, make: MakeHarness, symptom: str, monkeypatch: pytest.MonkeyPatch
+    tiny: Subject, symptom: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nan = torch.full((1, tiny.model.descriptor.vocab), torch.nan)
     broken = Mock(return_value=nan) if symptom == "NaN" else Mock(side_effect=RuntimeError(symptom))
     monkeypatch.setattr(LoadedModel, "logits", broken)
-    harness = make(tiny)
+    harness = Harness(tiny, lanes=1)
     harness.loop.warmed()
     for key in ("running", "waiting"):
         harness.loop.submit(harness.job(key, tiny.prompt(20, seed=1), 5))
@@ -37,17 +28,16 @@ async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
         _, error = await crashes.next()
         assert isinstance(error, DeviceFailedError)
         assert symptom in str(error)
-        assert isinstance(harness.ended("running"), Failed)
-        assert isinstance(harness.ended("waiting"), Quiesced)
+        assert harness.ended("running").error
+        assert harness.ended("waiting").cancelled
         with pytest.raises(RuntimeClosedError):
             harness.loop.submit(harness.job("late", tiny.prompt(20, seed=1), 5))
 
 
-@both_loops
 def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
-    tiny: Subject, make: MakeHarness, monkeypatch: pytest.MonkeyPatch
+    tiny: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness, forward = make(tiny), LoadedModel.hidden
+    harness, forward = Harness(tiny, lanes=1), LoadedModel.hidden
     allocations: list[weakref.ref[torch.Tensor]] = []
     probes = 0
 
@@ -66,14 +56,13 @@ def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
         for key in range(10):
             harness.loop.submit(harness.job(key, tiny.prompt(40, seed=1), 5))
             harness.finish(key)
-            assert isinstance(harness.ended(key), Failed)
+            assert harness.ended(key).error
         assert len(harness.run(harness.job("small", tiny.prompt(20, seed=1), 5))) == 5
     assert probes == 10
 
 
-@both_loops
-async def test_a_sink_that_loses_events_stops_the_worker(tiny: Subject, make: MakeHarness) -> None:
-    harness, planted = make(tiny), RuntimeError("planted")
+async def test_a_sink_that_loses_events_stops_the_worker(tiny: Subject) -> None:
+    harness, planted = Harness(tiny, lanes=1), RuntimeError("planted")
     harness.on_events = Mock(side_effect=planted)
     with recorded_crashes() as crashes, harness:
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=1), 5))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.worker.engines.scheduler import Batch, Budgets, LaneView, plan
+from services.worker.engines.paged.scheduler import Batch, Budgets, LaneView, plan
 
 
 @st.composite

@@ -6,50 +6,58 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 import torch
 
-from services.worker.engines.native.factory import compute_of
+from libs.paging.tables import JobStart
+from services.worker.engines.base import (
+    EngineEvent,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    PrefillProgress,
+    TokensGenerated,
+)
+from services.worker.engines.native.factory import build_native_engine
 from services.worker.engines.native.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
-from services.worker.engines.native.runtime.job import Event, Failed, Finished, Job, Prefilled, Quiesced, Started, Token
 from services.worker.engines.native.runtime.measurements import Meter
 from services.worker.engines.native.runtime.sampling import Sampling
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
 
 
-def cancel_on(harness: Harness, key: str, kind: type[Event]) -> None:
+def cancel_on(harness: Harness, key: str, kind: type[EngineEvent]) -> None:
     """From the loop's own thread, in the middle of a turn: the earliest moment a cancel can follow an event."""
 
-    def watch(events: Sequence[Event]) -> None:
-        if any(event.key == key and isinstance(event, kind) for event in events):
+    def watch(events: Sequence[EngineEvent]) -> None:
+        if any(event.assignment == key and isinstance(event, kind) for event in events):
             harness.loop.cancel(key)
 
     harness.on_events = watch
 
 
-@pytest.mark.parametrize("kind", [Started, Prefilled, Token])
-def test_cancel_takes_effect_at_the_next_boundary(tiny: Subject, harness: Harness, kind: type[Event]) -> None:
+@pytest.mark.parametrize("kind", [JobStarted, PrefillProgress, TokensGenerated])
+def test_cancel_takes_effect_at_the_next_boundary(tiny: Subject, harness: Harness, kind: type[EngineEvent]) -> None:
     cancel_on(harness, "a", kind)
     harness.loop.submit(harness.job("a", tiny.prompt(400, seed=1), 200))
     harness.finish("a")
     events = harness.events("a")
-    assert isinstance(events[-1], Quiesced)
+    assert events[-1].cancelled
     first = next(index for index, batch in enumerate(harness.batches) if any(isinstance(e, kind) for e in batch))
+    first += kind is JobStarted  # This event precedes its step.
     assert harness.batches[first + 1] == [events[-1]], "nothing happens between the event and the end"
-    assert events[-1].computed == max(e.computed for e in events[:-1])
 
 
 def test_a_cancelled_jobs_pages_are_untouched_and_continue(tiny: Subject, harness: Harness) -> None:
     prompt = tiny.prompt(400, seed=2)
     tables = harness.tables(450)
-    cancel_on(harness, "a", Prefilled)
+    cancel_on(harness, "a", PrefillProgress)
     harness.loop.submit(harness.job("a", prompt, 20, pages=tables))
     harness.finish("a")
-    boundary = harness.events("a")[-1].computed
+    boundary = harness.events("a")[-2].end
     assert 0 < boundary < 400
     harness.on_events = None
     output = harness.run(harness.job("again", prompt, 20, pages=tables, computed=boundary))
@@ -60,35 +68,38 @@ def test_cancel_while_waiting_and_after_the_end(tiny: Subject) -> None:
     with Harness(tiny, lanes=1) as harness:
         harness.loop.submit(harness.job("runs", tiny.prompt(100, seed=3), 100))
         harness.loop.submit(harness.job("waits", tiny.prompt(100, seed=4), 5))
-        harness.seen("runs", Token)
+        harness.seen("runs", TokensGenerated)
         harness.loop.cancel("waits")
         harness.loop.cancel("unknown")
         harness.finish("waits", "runs")
-        assert harness.events("waits") == [Quiesced("waits", 0)]
+        assert harness.events("waits") == [JobEnded("waits", cancelled=True)]
         harness.loop.cancel("runs")
         assert harness.run(harness.job("next", tiny.prompt(10, seed=5), 3))
-        assert isinstance(harness.ended("runs"), Finished)
+        assert harness.ended("runs").finish_reason
 
 
 def test_random_cancels_leave_nothing_behind(tiny: Subject) -> None:
     """200 jobs, half of them cancelled at a random event; the others are exact, and every job ends once."""
     rng = random.Random(5)
     with Harness(tiny, lanes=4, pages=6000, max_jobs=200) as harness:
-        doomed = {key: rng.choice([Started, Prefilled, Token]) for key in range(0, 200, 2)}
+        doomed = {
+            key: rng.choice([JobStarted, PrefillProgress | PrefillFinished, TokensGenerated])
+            for key in range(0, 200, 2)
+        }
         prompts = {key: tiny.prompt(rng.choice([3, 40, 150]), seed=key) for key in range(200)}
 
-        def watch(events: Sequence[Event]) -> None:
+        def watch(events: Sequence[EngineEvent]) -> None:
             for event in events:
-                if isinstance(event, doomed.get(event.key, ())) and rng.random() < 0.5:
-                    harness.loop.cancel(event.key)
+                if isinstance(event, doomed.get(event.assignment, ())) and rng.random() < 0.5:
+                    harness.loop.cancel(event.assignment)
 
         harness.on_events = watch
         for key, prompt in prompts.items():
             harness.loop.submit(harness.job(key, prompt, rng.randint(1, 12)))
         harness.finish(*prompts)
         ends = [harness.ended(key) for key in prompts]
-        assert sum(isinstance(end, Quiesced) for end in ends) > 30
-        assert all(isinstance(harness.ended(key), Finished) for key in prompts if key not in doomed)
+        assert sum(end.cancelled for end in ends) > 30
+        assert all(harness.ended(key).finish_reason for key in prompts if key not in doomed)
         for key in list(prompts)[1:40:2]:
             assert tiny.worst_gap(prompts[key], harness.output(key)) < 1e-4
         measured = harness.loop.measurements()
@@ -106,9 +117,9 @@ def test_lanes_are_stable_and_only_refills_are_primed(tiny: Subject) -> None:
         assert set(measured.prefill_token_ms) == {256}
 
 
-@pytest.mark.parametrize("handlers", ["batched", "serialized"])
+@pytest.mark.parametrize("lanes", [8, 1])
 async def test_what_the_first_prompt_compiles_is_no_price(
-    tiny: Subject, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, handlers: str
+    tiny: Subject, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, lanes: int
 ) -> None:
     """A worker that is thought to be slow gets no work, and is not measured again."""
     slow = 1_000.0
@@ -121,32 +132,32 @@ async def test_what_the_first_prompt_compiles_is_no_price(
 
     monkeypatch.setattr(Meter, "iteration", book)
     settings = WorkerSettings.model_validate(
-        {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "handlers": handlers, "threads": 1}
+        {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "lanes": lanes, "threads": 1}
     )
-    runtime = compute_of(settings, folders["tiny"], tiny.model).runtime
+    runtime = build_native_engine(settings, folders["tiny"], tiny.model)
     runtime.start(lambda _: None)
     try:
-        await runtime.warmup()
-        found = runtime.counters()
+        await runtime.warm_up()
+        found = runtime.loop.measurements()
         assert found.iterations == len(booked) and found.decode_step_ms
         assert max(one.count for one in found.prefill_token_ms.values()) >= 4
-        assert next(cost.ms_per_token for cost in runtime.prefill() if cost.up_to_tokens == 512) * 300 < slow / 2
+        assert next(cost.ms_per_token for cost in runtime.prefill_costs() if cost.up_to_tokens == 512) * 300 < slow / 2
     finally:
         await runtime.aclose()
 
 
-def test_rows_ahead_of_a_prompt_in_its_step_are_told(tiny: Subject) -> None:
+def test_rows_ahead_of_a_prompt_in_its_step_are_told(tiny: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.worker.engines.native.runtime.loop.prompts_ms", lambda _, rows, budget: rows[0][0])
     harness = Harness(tiny, lanes=4)
-    for key, length in (("a", 100), ("b", 20), ("c", 30)):
-        harness.loop.submit(harness.job(key, tiny.prompt(length, seed=length), 3))
+    jobs = [harness.job(key, tiny.prompt(length, seed=length), 3) for key, length in (("a", 100), ("b", 20), ("c", 30))]
+    for job in jobs:
+        harness.loop.submit(job)
     with harness:
         harness.finish("a", "b", "c")
-    told = {
-        key: [(event.computed, event.ahead) for event in harness.events(key) if isinstance(event, Prefilled)]
-        for key in "abc"
-    }
     # 64 rows a step: all of one's, then what is left of it and the others in order.
-    assert told == {"a": [(64, 0), (100, 0)], "b": [(20, 36)], "c": [(8, 56), (30, 0)]}
+    assert [job.pages.ends[:-2] for job in jobs] == [[64, 100], [20], [8, 30]]
+    finished = [event for key in "abc" for event in harness.events(key) if isinstance(event, PrefillFinished)]
+    assert [event.queued_ms for event in finished] == [0, 36, 56]
 
 
 def test_serialized_and_batched_draw_the_same_tokens(tiny: Subject) -> None:
@@ -160,7 +171,7 @@ def test_serialized_and_batched_draw_the_same_tokens(tiny: Subject) -> None:
             harness.finish(*prompts)
             outputs.append([harness.output(key) for key in prompts])
             if lanes == 1:
-                keys = [event.key for batch in harness.batches for event in batch]
+                keys = [event.assignment for batch in harness.batches for event in batch]
                 assert keys == sorted(keys), "one lane never interleaves"
     assert outputs[0] == outputs[1]
 
@@ -176,9 +187,14 @@ class Growing:
     span: int = 512 + 64 + 2 * PAGE
     threads: set[str] = field(default_factory=set)
 
-    def begin(self, computed: int) -> int:
+    end: int = 0
+
+    def begin(self) -> JobStart:
         self.threads.add(threading.current_thread().name)
-        return computed if self.start is None else self.start
+        return JobStart(self.start or 0, ())
+
+    def computed(self, end: int) -> None:
+        self.end = end
 
     def prepare(self, end: int) -> Collection[str]:
         self.threads.add(threading.current_thread().name)
@@ -224,24 +240,25 @@ def test_a_job_may_begin_later_than_it_was_submitted(tiny: Subject, harness: Har
     tables = harness.tables(400)
     harness.run(harness.job("first", prompt, 1, pages=tables))
     output = harness.run(harness.job("late", prompt, 20, pages=Growing(harness, tables, start=290)))
-    assert harness.events("late")[0] == Started("late", 290)
+    assert harness.events("late")[0] == JobStarted("late", 290)
     assert tiny.worst_gap(prompt, output) < 1e-4
 
 
 def test_an_error_of_one_jobs_pages_is_its_own(tiny: Subject, harness: Harness) -> None:
     harness.loop.submit(harness.job("sound", tiny.prompt(200, seed=9), 60))
-    harness.loop.submit(harness.job("lost", tiny.prompt(100, seed=10), 60, pages=growing(harness, 200, broken_at=120)))
+    broken = growing(harness, 200, broken_at=120)
+    harness.loop.submit(harness.job("lost", tiny.prompt(100, seed=10), 60, pages=broken))
     harness.loop.submit(harness.job("absurd", tiny.prompt(9, seed=10), 5, pages=growing(harness, 20, start=9)))
     holes = {name: [-1] * 20 for name in harness.free}
     harness.loop.submit(harness.job("holes", tiny.prompt(9, seed=10), 5, pages=holes))
     harness.finish("sound", "lost", "absurd", "holes")
-    assert isinstance(harness.ended("sound"), Finished)
+    assert harness.ended("sound").finish_reason
     lost = harness.ended("lost")
-    assert isinstance(lost, Failed)
-    assert isinstance(lost.error, LookupError)
-    assert lost.computed == 120
-    assert isinstance(harness.ended("absurd"), Failed)
-    assert isinstance(harness.ended("holes"), Failed)
+    assert lost.error
+    assert lost.error == "the pool lost a page"
+    assert broken.end == 120
+    assert harness.ended("absurd").error
+    assert harness.ended("holes").error
 
 
 def test_nan_fails_its_own_job_alone(tiny: Subject, harness: Harness) -> None:
@@ -256,8 +273,8 @@ def test_nan_fails_its_own_job_alone(tiny: Subject, harness: Harness) -> None:
     harness.loop.submit(harness.job("sound", tiny.prompt(50, seed=12), 20))
     harness.loop.submit(harness.job("damaged", prompt, 20, pages=tables, computed=99))
     harness.finish("sound", "damaged")
-    assert isinstance(harness.ended("damaged"), Failed)
-    assert isinstance(harness.ended("sound"), Finished)
+    assert harness.ended("damaged").error
+    assert harness.ended("sound").finish_reason
 
 
 def test_a_failing_forward_fails_its_batch_and_the_loop_goes_on(
@@ -270,15 +287,15 @@ def test_a_failing_forward_fails_its_batch_and_the_loop_goes_on(
         patch.setattr(type(tiny.model), "hidden", explode)
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=13), 5))
         harness.finish("a")
-    assert isinstance(harness.ended("a"), Failed)
+    assert harness.ended("a").error
     assert len(harness.run(harness.job("b", tiny.prompt(20, seed=13), 5))) == 5
 
 
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"computed": 20}, "computed"),
-        ({"computed": -1}, "computed"),
+        ({"cached_tokens": 20}, "computed"),
+        ({"cached_tokens": -1}, "computed"),
         ({"max_new_tokens": 0}, "max_new_tokens"),
         ({"max_new_tokens": 5000}, "max_new_tokens"),
         ({"output_start": 21}, "output_start"),
@@ -293,7 +310,11 @@ def test_jobs_that_cannot_run_are_refused(
 ) -> None:
     job = harness.job("a", tiny.prompt(20, seed=15), 12)
     with pytest.raises(RuntimeRefusalError, match=reason):
-        harness.loop.submit(Job(**{name: getattr(job, name) for name in Job.__slots__} | change))
+        harness.loop.submit(
+            replace(job, **change)
+            if "cached_tokens" in change
+            else replace(job, request=replace(job.request, **change))
+        )
     assert len(harness.run(job)) == 12
 
 
@@ -315,8 +336,8 @@ def test_close_ends_everything_at_a_boundary(tiny: Subject) -> None:
     with harness:
         for key in range(5):
             harness.loop.submit(harness.job(key, tiny.prompt(30, seed=key), 1000))
-        harness.seen(0, Token, 3)
-    assert all(isinstance(harness.ended(key), Quiesced) for key in range(5))
+        harness.seen(0, TokensGenerated, 3)
+    assert all(harness.ended(key).cancelled for key in range(5))
     with pytest.raises(RuntimeClosedError):
         harness.loop.submit(harness.job("late", tiny.prompt(5, seed=1), 1))
     assert not any(thread.name == "device-loop" for thread in threading.enumerate())

@@ -16,9 +16,9 @@ from services.worker.engines.native.runtime.measurements import (
     prompts_ms,
     steady,
     step_ms,
-    turnover,
     whole_prompts,
 )
+from services.worker.engines.paged.scheduler import turnover
 
 STEP, ROW = 8.0, 0.1
 """A device for which an iteration costs so many ms, and so many more a prompt row."""

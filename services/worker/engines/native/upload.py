@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Protocol, cast
 
 import numpy as np
@@ -26,7 +27,7 @@ from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.objects import ObjectView
 from libs.paging.tables import GroupPages
-from services.worker.kv_transfer.restore.fragments import Fragment, Piece, fragments
+from services.worker.engines.native.fragments import Fragment, Piece, fragments
 
 _GUESS = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
 _PROBE_BYTES = 4 << 20
@@ -135,12 +136,26 @@ def _rows(view: ObjectView, piece: Piece) -> Tensor:
 class Uploader:
     """Owns the transfer thread; concurrent restores take turns, object by object."""
 
-    def __init__(self, kv: PageWriter, fragment_bytes: int, ring_fragments: int) -> None:
+    def __init__(self, kv: PageWriter, fragment_bytes: int = 4 << 20, ring_fragments: int = 4) -> None:
         self._kv, self._fragment_bytes = kv, fragment_bytes
         on_host = kv.device.type == "cpu"
         self._stager: Stager = InPlace() if on_host else PinnedRing(ring_fragments, fragment_bytes)
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="transfer")
         self.meter = CostMeter(_GUESS)
+
+    async def upload(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        """Copy each object into its pages. If cancelled, abort the copy and wait until it has stopped writing."""
+        items = [(view, view.group, view.metadata.start, pages) for view, pages in zip(objects, targets, strict=True)]
+        abort = threading.Event()
+        copy = self.start(items, abort)
+        try:
+            await asyncio.shield(copy)
+        except asyncio.CancelledError:
+            abort.set()
+            while not copy.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([copy])
+            raise
 
     def start(
         self, items: Sequence[tuple[ObjectView, LayerGroup, int, GroupPages]], abort: threading.Event
@@ -156,7 +171,7 @@ class Uploader:
                 if abort.is_set():
                     return False
                 for piece, rows in staged:
-                    self._write(group.name, piece, rows)
+                    self._write(fill.group, piece, rows)
                     size += piece.nbytes
         self.meter.observe(size, (time.monotonic() - started) * 1e3)
         return True

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from heapq import heapify, heapreplace
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,3 +75,18 @@ def plan(lanes: Sequence[LaneView], queue: Sequence[int], budgets: Budgets) -> B
         prompts.append((view.lane, share))
         left -= share
     return Batch(refills, decodes, tuple(prompts))
+
+
+def turnover(running: Sequence[int], waiting: Sequence[int], lanes: int, coming: int = 0) -> int:
+    """Decode steps until there is a lane for one more job, behind those that wait. Of both: steps each may take;
+    `coming`: so many more wait, of which that is not known: as much as the others.
+    """
+    known = [*running, *waiting]
+    queued = [*waiting, *[sum(known) // max(1, len(known))] * coming]
+    if len(running) + len(queued) < lanes:
+        return 0
+    ends = [0] * (lanes - len(running)) + sorted(running)
+    heapify(ends)
+    for steps in queued:
+        heapreplace(ends, ends[0] + steps)
+    return ends[0]
