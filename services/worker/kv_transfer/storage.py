@@ -103,7 +103,7 @@ class StorageCounts:
 
 
 class Storage:
-    """The parts the shell needs (`services.worker.kv_transfer.base`), their counters, and the `tiers` it reads and closes."""
+    """Implements `KVStorage`: its parts, their counters, and the `tiers` it reads and closes."""
 
     def __init__(
         self,

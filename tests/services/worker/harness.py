@@ -1,16 +1,17 @@
-"""A worker over real sockets in this process, and the router's end of a tunnel to it."""
+"""An in-process echo worker on a real socket, and a fake router that talks to it through a real tunnel."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
-import grpc
-
-from libs.contracts.segue.v1 import worker_pb2_grpc
-from libs.controller.catalog_facts import Endpoint, Model, Node
+from libs.continuation.chain import plan, root
+from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
+from libs.controller.catalog_facts import Chunk, Model, Node
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -22,120 +23,115 @@ from libs.controller.protocol import (
     Offer,
     OfferReply,
     Result,
-    Sampling,
     SnapshotRequest,
     Tier,
     TraceContext,
 )
 from libs.controller.wire.codec import TunnelCodec
 from libs.controller.wire.merging import merge_deltas
+from libs.controller.worker.machine import Phase
 from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
-from libs.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
+from libs.tunnel import (
+    ChannelLimits,
+    CloseReason,
+    Handlers,
+    Registry,
+    Route,
+    RouteClosedError,
+    Side,
+    Tunnel,
+    TunnelConfig,
+)
 from libs.tunnel.grpc_carrier import dial, with_attach
-from services.worker.endpoint.registration import Registration
+from services.worker.endpoint.attach import ROUTER_KEY
+from services.worker.engines.base import Engine
+from services.worker.engines.echo.engine import EchoEngine
+from services.worker.kv_transfer.base import KVStorage
+from services.worker.kv_transfer.null import NullStorage
+from services.worker.server import SERVICE
 from services.worker.settings import WorkerSettings
-from services.worker.worker import Handlers as ByteHandlers
-from services.worker.worker import Place, Unstored, Worker, echo_engine
+from services.worker.worker import Worker
 
 SALT = "ab" * 32
 EPOCH = 1_000
-SERVICE = "segue.v1.Worker"
+TIMEOUT_S = 60.0
+CODEC = TunnelCodec()
+_request_numbers = itertools.count(1)
 
 
-class Unlisted(Registration):
-    """A registration without a catalog, for tests about everything else."""
+async def until(condition: Callable[[], object]) -> None:
+    """Poll until the condition is true."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.002)
+
+
+def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple[Node, ...]:
+    """Return the catalog entries that these tokens would have if they were stored, from position `start` on."""
+    return tuple(
+        Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
+        for chunk in plan(root(model.fingerprint, SALT), tokens).nodes
+        if chunk.start >= start
+    )
+
+
+def generate_request(tokens: Any, **overrides: Any) -> worker_pb2.WorkerGenerateRequest:
+    """Build the argument of a direct Generate call."""
+    fields = {"request_id": f"r{next(_request_numbers)}", "max_new_tokens": 6, "tenant_salt": SALT} | overrides
+    return worker_pb2.WorkerGenerateRequest(request=common_pb2.GenerationRequest(tokens=tokens, **fields))
+
+
+def assert_no_pages_in_use(engine: Engine) -> None:
+    for pages in engine.stats().pages.values():
+        assert pages.reserved == pages.loading == pages.evicting == 0, pages
+        assert pages.evictable == pages.resident, pages
+
+
+class FakeRegistration:
+    """Stands in for `Registration` where no catalog is running."""
 
     def __init__(self, epoch: int = EPOCH) -> None:
-        self.epoch, self.deregistered = epoch, 0
+        self.worker_id = "w"
+        self.epoch = epoch
+        self.registered = True
+        self.deregistrations = 0
 
-    @property
-    def listed(self) -> bool:
-        return not self.deregistered
-
-    async def register(self, endpoint: Endpoint, models: object, names: object, within_s: float) -> int:
-        self.endpoint = endpoint
+    async def register(self, *args: object) -> int:
         return self.epoch
 
     async def run(self) -> None:
         await asyncio.Event().wait()
 
     async def deregister(self) -> None:
-        self.deregistered += 1
+        self.deregistrations += 1
 
 
-def settings(**values: object) -> WorkerSettings:
-    """Fast costs: a request of a few tokens takes milliseconds."""
-    given: dict[str, object] = {
-        "engine": "echo", "worker_id": "w", "echo_prefill_ms": 0.0, "echo_decode_ms": 1.0, "lanes": 2, "max_num_batched_tokens": 256,
-        "echo_pages": 256, "heartbeat_s": 0.2,
-    }  # fmt: skip
-    return WorkerSettings(**{**given, **values})  # type: ignore[arg-type]
+class PausableEngine(EchoEngine):
+    """An echo engine that a test can hold inside a step. It never sleeps: its costs affect only its estimates."""
 
+    def __init__(self, settings: WorkerSettings) -> None:
+        super().__init__(settings)
+        self.steps = 0
+        self._step_limit = float("inf")
 
-@dataclass
-class Running:
-    """A worker that serves."""
+    def pause(self) -> None:
+        self._step_limit = self.steps
 
-    worker: Worker
-    registration: Unlisted
-    target: str
-    channel: grpc.aio.Channel
-    stub: worker_pb2_grpc.WorkerStub
-    life: asyncio.Task[None]
+    def resume(self) -> None:
+        self._step_limit = float("inf")
 
-    @property
-    def model(self) -> Model:
-        return self.worker.engine.model
+    async def step(self, count: int = 1) -> None:
+        """Let a paused engine finish `count` steps, and wait until their events are delivered."""
+        self._step_limit = self.steps + count
+        await until(lambda: self.steps == self._step_limit)
+        await asyncio.sleep(0)
 
-    def pages_at_rest(self) -> bool:
-        """Nothing reserved, loading, evicting or unevictable."""
-        self.worker.engine.pool.check_integrity()
-        return all(
-            pages.reserved == pages.loading == pages.evicting == 0 and pages.evictable == pages.resident
-            for pages in self.worker.engine.pool.pages().values()
-        )
-
-    async def rest(self) -> None:
-        """Until nothing is under way; then the books must balance."""
-        await until(lambda: not len(self.worker.interpreter.machine))
-        assert self.pages_at_rest(), self.worker.engine.pool.pages()
-        assert not self.worker.interpreter.outlets
-
-
-async def until(condition: Callable[[], bool], within: float = 5.0) -> None:
-    """Polls; for states that announce themselves nowhere."""
-    async with asyncio.timeout(within):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
-
-
-@asynccontextmanager
-async def running(handlers: Callable[[Worker], ByteHandlers] | None = None, **values: object) -> AsyncIterator[Running]:
-    """An echo worker on a free loopback port."""
-    chosen = settings(**values)
-    engine = echo_engine(chosen)
-    registration = Unlisted()
-    made = handlers(engine.pool) if handlers else Unstored(engine.pool)  # type: ignore[arg-type]
-    server = GrpcServer("127.0.0.1:0", Transport())
-    worker = Worker(chosen, engine, made, registration, lambda: Place("w", "", server.target, "ipv4"))
-    register = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
-    server.add(worker.servicer, register, SERVICE)
-    async with worker:
-        await server.start()
-        await worker.begin()
-        channel = open_channel(server.target, Transport())
-        life = asyncio.create_task(worker.run())
-        stub = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call]
-        try:
-            yield Running(worker, registration, server.target, channel, stub, life)
-        finally:
-            life.cancel()
-            await asyncio.gather(life, return_exceptions=True)
-            await channel.close()
-            worker.attach.close()
-            await server.stop(1.0)
+    async def _forward(self, duration_ms: float) -> None:
+        await asyncio.sleep(0)
+        await until(lambda: self.steps < self._step_limit)
+        self.steps += 1
 
 
 @dataclass
@@ -143,126 +139,171 @@ class Exchange:
     """One assignment as its router sees it."""
 
     route: Route
-    codec: TunnelCodec
     offer: Offer
-    reply: OfferReply | None = None
+    reply: OfferReply
     deltas: list[Delta] = field(default_factory=list)
-    result: Result | None = None
 
     @property
     def tokens(self) -> list[int]:
         return [token for delta in self.deltas for token in delta.tokens]
 
-    async def next(self) -> OfferReply | Delta | Result:
-        value = self.codec.decode(await self.route.receive(5.0))
-        match value:
-            case OfferReply():
-                self.reply = value
-            case Delta():
-                self.deltas.append(value)
-            case Result():
-                self.result = value
-        return value  # type: ignore[return-value]
-
-    async def accepted(self) -> OfferReply:
-        value = await self.next()
-        assert isinstance(value, OfferReply)
-        return value
-
     async def finish(self) -> Result:
-        while self.result is None:
-            await self.next()
-        return self.result
-
-    async def ended(self) -> CloseReason:
-        """How the route was closed, after everything on it was read."""
-        while True:
-            try:
-                await self.next()
-            except RouteClosedError as error:
-                return error.closed.reason
+        """Collect deltas until the result arrives."""
+        while isinstance(message := CODEC.decode(await self.route.receive(TIMEOUT_S)), Delta):
+            self.deltas.append(message)
+        assert isinstance(message, Result)
+        return message
 
     def cancel(self, epoch: int = EPOCH) -> None:
-        self.route.try_send(self.codec.encode(Cancel(self.offer.assignment, epoch)))
+        self.route.try_send(CODEC.encode(Cancel(self.offer.assignment, epoch)))
 
 
-class Router:
-    """The dialing end: one tunnel, as many exchanges as wanted."""
+async def close_reason(route: Route) -> CloseReason:
+    """Discard a route's remaining messages and return why it closed."""
+    try:
+        while True:
+            await route.receive(TIMEOUT_S)
+    except RouteClosedError as error:
+        return error.closed.reason
 
-    def __init__(self, running: Running) -> None:
-        self.running = running
-        self.codec = TunnelCodec()
-        self.beats: list[Heartbeat] = []
-        self.heard = asyncio.Event()
-        self.tunnel: Tunnel
-        self.lost: Closed | None = None
 
-    def control(self, _tunnel: Tunnel, payload: bytes) -> None:
-        value = self.codec.decode(payload)
-        assert isinstance(value, Heartbeat)
-        self.beats.append(value)
-        self.heard.set()
+class RunningWorker(Worker):
+    """A worker with a gRPC client and test helpers attached."""
 
-    async def beat(self, within: float = 5.0) -> Heartbeat:
-        """The next heartbeat."""
-        self.heard.clear()
-        async with asyncio.timeout(within):
-            await self.heard.wait()
-        return self.beats[-1]
+    engine: PausableEngine
+    target: str
+    stub: worker_pb2_grpc.WorkerStub
+
+    @property
+    def model(self) -> Model:
+        return self.engine.describe().model
+
+    def phase(self, exchange: Exchange) -> Phase:
+        return self.machine.phase(exchange.offer.assignment)
+
+    async def wait_for_phase(self, exchange: Exchange, phase: Phase) -> None:
+        await until(lambda: self.phase(exchange) is phase)
+
+    async def wait_idle(self) -> None:
+        """Wait until all assignments have ended, and check that they leaked no pages."""
+        await until(lambda: self.interpreter.idle)
+        self.engine.pool.check_integrity()
+        assert_no_pages_in_use(self.engine)
+
+
+@asynccontextmanager
+async def running(
+    make_storage: Callable[[Engine], KVStorage] = NullStorage, *, paused: bool = False, **overrides: Any
+) -> AsyncIterator[RunningWorker]:
+    """Run an echo worker on a free loopback port. `overrides` are worker settings."""
+    defaults = {"engine": "echo", "lanes": 2, "max_num_batched_tokens": 256, "echo_pages": 256, "heartbeat_s": 0.2}
+    settings = WorkerSettings(**defaults | overrides)
+    engine = PausableEngine(settings)
+    if paused:
+        engine.pause()
+    async with RunningWorker(settings, engine, make_storage(engine), FakeRegistration()) as worker:
+        server = GrpcServer("127.0.0.1:0", Transport())
+        add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
+        server.add(worker.servicer, add_to_server, SERVICE)
+        await server.start()
+        await worker.register(server.target)
+        channel = open_channel(server.target, Transport())
+        worker.target, worker.stub = server.target, worker_pb2_grpc.WorkerStub(channel)
+        background = asyncio.create_task(worker.run())
+        try:
+            yield worker
+        finally:
+            engine.resume()
+            background.cancel()
+            await asyncio.gather(background, return_exceptions=True)
+            await channel.close()
+            worker.attach.close()
+            await server.stop(1.0)
+
+
+class FakeRouter:
+    """The router's end of one tunnel. `heartbeats` lists every heartbeat received on it."""
+
+    tunnel: Tunnel
+
+    def __init__(self, fingerprint: str) -> None:
+        self._fingerprint = fingerprint
+        self.heartbeats: list[Heartbeat] = []
+
+    def on_control(self, tunnel: Tunnel, payload: bytes) -> None:
+        message = CODEC.decode(payload)
+        assert isinstance(message, Heartbeat)
+        self.heartbeats.append(message)
+
+    async def next_heartbeat(self, matches: Callable[[Heartbeat], object] = lambda _: True) -> Heartbeat:
+        """Wait for the first matching heartbeat that arrives from now on."""
+        start = len(self.heartbeats)
+        await until(lambda: any(map(matches, self.heartbeats[start:])))
+        return next(filter(matches, self.heartbeats[start:]))
 
     def elect(self, term: int = 1) -> None:
-        self.tunnel.try_control(self.codec.encode(ElectTunnel(term)))
+        self.tunnel.try_control(CODEC.encode(ElectTunnel(term)))
 
-    def ask_snapshot(self) -> None:
-        self.tunnel.try_control(self.codec.encode(SnapshotRequest()))
+    def request_snapshot(self) -> None:
+        self.tunnel.try_control(CODEC.encode(SnapshotRequest()))
 
     async def offer(
         self,
         tokens: tuple[int, ...],
-        max_new: int = 4,
+        max_new_tokens: int = 3,
         *,
-        name: str = "r1",
+        request_id: str = "",
         attempt: int = 1,
         epoch: int = EPOCH,
-        fingerprint: str | None = None,
+        fingerprint: str = "",
         tier: Tier = Tier.NONE,
-        cached: int = 0,
+        cached_tokens: int = 0,
         chain: tuple[Node, ...] = (),
-        deadline_ms: int = 60_000,
-        queue_ms: float = 1e6,
+        deadline_ms: int = 3_600_000,
+        queue_ms: float = 1e9,
         output_start: int | None = None,
-        stops: tuple[int, ...] = (),
         traceparent: str = "",
     ) -> Exchange:
-        print_name = fingerprint or self.running.model.fingerprint
+        """Send an offer and wait for its reply."""
+        request_id = request_id or f"r{next(_request_numbers)}"
+        fingerprint = fingerprint or self._fingerprint
         request = GenerationRequest(
-            name, "echo", tokens, len(tokens) if output_start is None else output_start, max_new, tenant_salt=SALT,
-            deadline_ms=deadline_ms, sampling=Sampling(seed=1), stop_token_ids=stops, trace=TraceContext(traceparent),
-        )  # fmt: skip
-        candidate = Candidate("w", epoch, print_name, tier, cached_tokens=cached, queue_ms=queue_ms)
-        offer = Offer(AssignmentId(name, attempt), epoch, request, print_name, candidate, chain)
-        return Exchange(await self.tunnel.open(self.codec.encode(offer)), self.codec, offer)
+            request_id,
+            "echo",
+            tokens,
+            len(tokens) if output_start is None else output_start,
+            max_new_tokens,
+            tenant_salt=SALT,
+            deadline_ms=deadline_ms,
+            trace=TraceContext(traceparent),
+        )
+        candidate = Candidate("w", epoch, fingerprint, tier, cached_tokens=cached_tokens, queue_ms=queue_ms)
+        offer = Offer(AssignmentId(request_id, attempt), epoch, request, fingerprint, candidate, chain)
+        route = await self.tunnel.open(CODEC.encode(offer))
+        reply = CODEC.decode(await route.receive(TIMEOUT_S))
+        assert isinstance(reply, OfferReply)
+        return Exchange(route, offer, reply)
+
+    async def generate(self, tokens: tuple[int, ...], max_new_tokens: int = 3, **options: Any) -> Result:
+        """Send an offer and wait for its result."""
+        exchange = await self.offer(tokens, max_new_tokens, **options)
+        assert exchange.reply.accepted, exchange.reply
+        return await exchange.finish()
 
 
 @asynccontextmanager
-async def routing(running: Running, router: str = "", config: TunnelConfig | None = None) -> AsyncIterator[Router]:
-    """A tunnel to the worker, ready; closed in order at the end."""
-    end = Router(running)
-    channel = open_channel(running.target, Transport())
-    metadata = [("segue-router", router)] if router else []
-    async with Registry() as registry:
-        handlers = Handlers(
-            merge=merge_deltas,
-            on_control=end.control,
-            on_tunnel_lost=lambda _tunnel, closed: setattr(end, "lost", closed),
-        )
-        carrier = dial(channel, running.target, SERVICE, metadata=metadata)
-        end.tunnel = Tunnel(carrier, registry, Side.DIALING, handlers, config)
-        life = asyncio.create_task(end.tunnel.run())
-        await end.tunnel.ready(5.0)
+async def connect(worker: RunningWorker, router_id: str = "") -> AsyncIterator[FakeRouter]:
+    """Open a tunnel to the worker."""
+    router = FakeRouter(worker.model.fingerprint)
+    async with open_channel(worker.target, Transport()) as channel, Registry() as registry:
+        carrier = dial(channel, worker.target, SERVICE, metadata=[(ROUTER_KEY, router_id)] if router_id else [])
+        handlers = Handlers(merge=merge_deltas, on_control=router.on_control)
+        config = TunnelConfig(route=ChannelLimits(congested_s=TIMEOUT_S))  # Tests may read their routes late.
+        router.tunnel = Tunnel(carrier, registry, Side.DIALING, handlers, config)
+        task = asyncio.create_task(router.tunnel.run())
         try:
-            yield end
+            await router.tunnel.ready(TIMEOUT_S)
+            yield router
         finally:
-            end.tunnel.close()
-            await asyncio.gather(life, return_exceptions=True)
-            await channel.close()
+            router.tunnel.close()
+            await asyncio.gather(task, return_exceptions=True)

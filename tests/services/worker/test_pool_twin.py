@@ -19,7 +19,7 @@ from libs.paging.errors import InsufficientPagesError
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
-from tests.services.worker.pool_device import key
+from tests.libs.paging.pool_device import key
 
 ROOTS = ("11" * 32, "22" * 32)
 PAGE = 16

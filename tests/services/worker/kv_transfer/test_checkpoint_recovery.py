@@ -25,9 +25,9 @@ from services.worker.kv_transfer.base import RestoreEnd
 from services.worker.kv_transfer.checkpoint.capture import Capturer
 from services.worker.kv_transfer.checkpoint.mover import Mover
 from services.worker.kv_transfer.checkpoint.settings import CheckpointSettings
+from tests.libs.paging.pool_device import key
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.rig import LAYOUT, OWNER, PAGE, Bench, draw_tokens, worker
-from tests.services.worker.pool_device import key
 
 PAGES = 256
 CHAT = draw_tokens(1_600, seed=1)

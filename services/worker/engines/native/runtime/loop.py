@@ -372,8 +372,8 @@ class DeviceLoop:
         touched = table[first:end]
         if len(touched) < end - first or min(touched) < 0 or max(touched) >= self._kv.pages[name]:
             raise RuntimeRefusalError(
-                f"rows {span.start}..{span.end - 1} of job {lane.job.assignment!r} touch pages {first}..{end - 1} of group "
-                f"{name}, mapped to {list(touched)} of {self._kv.pages[name]}: map them before the rows are computed"
+                f"rows {span.start}..{span.end - 1} of job {lane.job.assignment!r} touch pages {first}..{end - 1} "
+                f"of group {name}, mapped to {list(touched)} of {self._kv.pages[name]}: map them first"
             )
         return table
 

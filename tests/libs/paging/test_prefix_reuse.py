@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.chain import node_hash, root
+from libs.continuation.chain import root
 from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
 from libs.controller.routing.coverage import covered
 from libs.controller.routing.fleet import Fleet
@@ -19,8 +19,7 @@ from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
 from tests.libs.controller.world import MODEL, SALT, a_request, heartbeat, observe
-from tests.services.worker import harness as rig
-from tests.services.worker.pool_device import Device, key, prefix_marks
+from tests.libs.paging.pool_device import Device, key, prefix_marks
 
 
 class Worker:
@@ -130,16 +129,3 @@ def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     assert not covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
     assert covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
-
-
-async def test_every_result_names_a_heartbeat_that_has_advertised_its_pages() -> None:
-    async with rig.running(heartbeat_s=30.0) as worker, rig.routing(worker, "router-a") as router:
-        router.elect()
-        await router.beat()
-        for number in range(10):
-            prompt = ids(40, 100 * number)
-            result = await (await router.offer(prompt, 1, name=f"r{number}")).finish()
-            while router.beats[-1].sequence < result.heartbeat:
-                await router.beat()
-            advertised = {one.hash for beat in router.beats[: result.heartbeat] for one in beat.resident}
-            assert node_hash(root(worker.model.fingerprint, rig.SALT), prompt[:16]) in advertised

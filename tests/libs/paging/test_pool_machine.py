@@ -38,7 +38,7 @@ from libs.paging.sizing import GroupSpec, PageSizes
 from libs.paging.tables import NodeFill
 from libs.paging.views import PoolLease
 from services.worker.engines.paged.job import JobPages
-from tests.services.worker.pool_device import Device, Slot, key, prefix_marks
+from tests.libs.paging.pool_device import Device, Slot, key, prefix_marks
 
 PICK = st.integers(0, 1 << 16)
 T = TypeVar("T")

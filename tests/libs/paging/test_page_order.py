@@ -13,7 +13,7 @@ from libs.paging.frames import Frames
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
-from tests.services.worker.pool_device import key
+from tests.libs.paging.pool_device import key
 
 OF = Continuation("ff", "11" * 32, "")
 

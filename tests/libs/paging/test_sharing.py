@@ -2,76 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from libs.continuation.chain import chunks_after
 from libs.controller.catalog_facts import Chunk, Node
-from libs.controller.protocol import AssignmentId, ResultStatus, Tier
-from libs.controller.worker.machine import Phase
-from libs.paging.admission import Wanted
+from libs.controller.protocol import AssignmentId
+from libs.paging.admission import Wanted, _common
 from libs.paging.eviction import EvictionReason
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
-from tests.services.worker.harness import routing, running, until
-from tests.services.worker.pool_device import key
+from tests.libs.paging.pool_device import key
 
 DOCUMENT = tuple(range(1_000))
-COSTS = {"echo_prefill_ms": 0.1, "max_num_batched_tokens": 64, "lanes": 4}
-
-
-async def test_the_same_prompt_at_the_same_time_is_computed_once() -> None:
-    async with running(**COSTS) as worker, routing(worker) as router:
-        exchanges = [await router.offer((*DOCUMENT, 5 + i), 3, name=f"r{i}") for i in range(3)]
-        results = await asyncio.gather(*(exchange.finish() for exchange in exchanges))
-        assert [result.usage.computed_tokens for result in results] == [1_001, 9, 9]
-        assert [result.usage.cached_tokens for result in results] == [0, 992, 992]
-        assert [exchange.tokens for exchange in exchanges] == [[0, 1, 2]] * 3
-        await worker.rest()
-
-
-async def test_an_inflight_prefix_can_be_offered_and_counts() -> None:
-    async with running(**COSTS) as worker, routing(worker) as router:
-        first = await router.offer(DOCUMENT, 3, name="r1")
-        assert (await first.accepted()).accepted
-        second = await router.offer((*DOCUMENT, 7), 3, name="r2", tier=Tier.INFLIGHT, cached=768)
-        assert (await second.accepted()).accepted
-        assert (await second.finish()).usage.cached_tokens == 992
-        await first.finish()
-        await worker.rest()
-
-
-async def test_whoever_waits_for_a_prefix_that_is_given_up_computes_the_rest() -> None:
-    async with running(**{**COSTS, "echo_prefill_ms": 0.5}) as worker, routing(worker) as router:
-        first = await router.offer(DOCUMENT, 3, name="r1")
-        second = await router.offer((*DOCUMENT, 7), 3, name="r2")
-        await second.accepted()
-        machine = worker.worker.interpreter.machine
-        await until(lambda: machine.phase(first.offer.assignment) is Phase.PREFILLING)
-        await asyncio.sleep(0)
-        first.cancel()
-        assert (await first.finish()).status is ResultStatus.CANCELLED
-        result = await second.finish()
-        assert result.status is ResultStatus.COMPLETED
-        assert result.usage.cached_tokens + result.usage.computed_tokens == 1_001
-        await worker.rest()
-
-
-async def test_giving_up_while_waiting_for_a_prefix_leaves_nothing() -> None:
-    async with running(**{**COSTS, "echo_prefill_ms": 0.5}) as worker, routing(worker) as router:
-        first = await router.offer(DOCUMENT, 3, name="r1")
-        second = await router.offer((*DOCUMENT, 7), 3, name="r2")
-        await second.accepted()
-        assert worker.worker.interpreter.machine.phase(second.offer.assignment) is Phase.QUEUED
-        second.cancel()
-        assert (await second.finish()).status is ResultStatus.CANCELLED
-        assert (await first.finish()).status is ResultStatus.COMPLETED
-        await worker.rest()
-
-
-# --- the pool alone ---
 
 
 def computed(pool: PagePool, number: int, tokens: tuple[int, ...], root: str = "11" * 32, budget: int = 1) -> int:
@@ -194,3 +139,30 @@ def test_what_a_restore_brought_is_not_written_again_by_who_then_adopts_more() -
     assert pool.begin(key(2)).start == 800
     assert [(found.start, found.end) for found in pool.progress(key(2))] == [(512, 768)]
     pool.check_integrity()
+
+
+def test_of_several_on_the_way_to_a_boundary_the_nearest_tells_when_it_is_there() -> None:
+    pool = PagePool([GroupSpec("full", 0, 400)], PageSizes(16, 256, 2_048))
+    of = Continuation("ff", "11" * 32, "")
+    for number in (1, 2):
+        pool.reserve(key(number), Wanted(of, (*DOCUMENT, number), 1), 1.0)
+    pages = pool.job_pages(key(1))
+    pages.begin()
+    pages.prepare(600)
+    pages.computed(600)
+    found = {(one.end, one.remaining) for one in pool.inflight()}
+    assert found == {(768, 168)}, "one entry a boundary, and none that is there"
+    assert pool.awaits(key(2)) is not None and pool.awaits(key(1)) is None
+    assert pool.awaits(key(2), without={key(1)}) is None
+
+
+@given(st.lists(st.sampled_from("ab"), max_size=12), st.lists(st.sampled_from("ab"), max_size=12), st.integers(0, 12))
+def test_the_common_part_of_two_chains(one: list[str], other: list[str], shared: int) -> None:
+    """As hashes of a chain are: equal only where all before is."""
+
+    def hashed(words: list[str]) -> list[str]:
+        return ["".join(words[: index + 1]) for index in range(len(words))]
+
+    mine, theirs = hashed(one), hashed(one[:shared] + other)
+    expected = sum(1 for here, there in zip(mine, theirs, strict=False) if here == there)
+    assert _common(mine, theirs) == _common(theirs, mine) == expected

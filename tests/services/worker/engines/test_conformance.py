@@ -1,0 +1,336 @@
+"""The contract of `engines.base.Engine`, checked against every engine through that interface alone.
+
+To test a new engine, add it to the `engine_factory` fixture.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import threading
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+
+from libs.continuation.object_format import ObjectMetadata
+from libs.continuation.objects import encode_object, view_object
+from libs.controller.protocol import (
+    AssignmentId,
+    DeclineReason,
+    FinishReason,
+    GenerationRequest,
+    Sampling,
+    Tier,
+    TierCost,
+)
+from services.worker.engines.base import (
+    AdmissionError,
+    CheckpointRange,
+    ChunkLoad,
+    Engine,
+    EngineEvent,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    RangeCompleted,
+    Reservation,
+    TokensGenerated,
+)
+from services.worker.engines.echo.engine import EchoEngine
+from services.worker.engines.native.factory import build_native_engine
+from services.worker.engines.native.model.load import load
+from services.worker.engines.native.model.tiny import write_tiny
+from services.worker.settings import WorkerSettings
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
+
+SETTINGS = WorkerSettings(
+    lanes=4,
+    max_num_batched_tokens=256,
+    threads=1,
+    kv_cache_bytes="4MiB",
+    echo_pages=192,
+    echo_prefill_ms=0.001,
+    echo_decode_ms=0.1,
+)
+StoredObjects = dict[tuple[str, str], bytes]
+"""Encoded chunk objects by (chunk hash, layer group)."""
+
+
+def prompt(length: int, seed: int = 0) -> tuple[int, ...]:
+    rng = random.Random(seed)
+    return tuple(rng.randrange(6, 250) for _ in range(length))
+
+
+@dataclass
+class Run:
+    """Everything that an engine reported about one assignment."""
+
+    assignment: AssignmentId
+    reservation: Reservation
+    events: list[EngineEvent] = field(default_factory=list)
+    ranges: list[CheckpointRange] = field(default_factory=list)
+
+    def events_of(self, event_type):
+        return [event for event in self.events if isinstance(event, event_type)]
+
+    @property
+    def tokens(self) -> tuple[int, ...]:
+        return tuple(token for event in self.events_of(TokensGenerated) for token in event.tokens)
+
+    @property
+    def computed_tokens(self) -> int:
+        (event,) = self.events_of(PrefillFinished)
+        return event.computed_tokens
+
+
+class Driver:
+    """Calls an engine as the worker does, and records its events."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.info = engine.describe()
+        self.runs: dict[AssignmentId, Run] = {}
+        self.sink_threads: set[threading.Thread] = set()
+        engine.start(self._record)
+
+    def _record(self, events: Sequence[EngineEvent]) -> None:
+        self.sink_threads.add(threading.current_thread())
+        for event in events:
+            self.runs[event.assignment].events.append(event)
+
+    def reserve(self, tokens, max_new_tokens=4, *, min_cached_tokens=0, chain=(), **fields) -> Run:
+        assignment = AssignmentId(f"r{len(self.runs)}", 1)
+        fields = {"output_start": len(tokens), "max_new_tokens": max_new_tokens, "tenant_salt": SALT} | fields
+        request = GenerationRequest(assignment.request_id, "model", tokens, **fields)
+        reservation = self.engine.reserve(assignment, request, min_cached_tokens=min_cached_tokens, chain=chain)
+        self.runs[assignment] = Run(assignment, reservation)
+        return self.runs[assignment]
+
+    def submit(self, run: Run) -> Run:
+        self.engine.submit(run.assignment)
+        assert not run.events, "the sink must not be called from inside submit"
+        return run
+
+    async def finish(self, run: Run) -> Run:
+        await until(lambda: run.events_of(JobEnded))
+        run.ranges = [*(event.range for event in run.events_of(RangeCompleted)), *self.engine.release(run.assignment)]
+        return run
+
+    async def generate(self, tokens, max_new_tokens=4, **options) -> Run:
+        return await self.finish(self.submit(self.reserve(tokens, max_new_tokens, **options)))
+
+    async def checkpoint(self, run: Run) -> StoredObjects:
+        objects = {}
+        for chunk in run.ranges:
+            for group, kv in (await asyncio.to_thread(self.engine.capture, chunk)).items():
+                metadata = ObjectMetadata(
+                    chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group, chunk.start, chunk.end
+                )
+                encoded = encode_object(metadata, self.info.layout.group(group), chunk.tokens, kv.keys, kv.values)
+                objects[chunk.hash, group] = encoded.to_bytes()
+            self.engine.settle_checkpoint(chunk, durable=True)
+        return objects
+
+    async def load(self, run: Run, plan: Sequence[ChunkLoad], objects: StoredObjects) -> None:
+        for chunk in plan:
+            views = [view_object(bytearray(objects[chunk.node.chunk.hash, part.group])) for part in chunk.ranges]
+            await self.engine.load(run.assignment, chunk, views)
+
+    def fill_cache(self) -> list[Run]:
+        """Reserve distinct prompts until the engine refuses one."""
+        runs = []
+        with pytest.raises(AdmissionError) as refused:
+            for seed in itertools.count(100):
+                runs.append(self.reserve(prompt(200, seed), 20))
+        assert refused.value.reason is DeclineReason.INSUFFICIENT_PAGES
+        return runs
+
+
+@pytest.fixture(scope="module", params=["echo", "native"])
+def engine_factory(request, tmp_path_factory):
+    if request.param == "echo":
+        return partial(EchoEngine, SETTINGS)
+    folder = tmp_path_factory.mktemp("models") / "tiny"
+    write_tiny(folder)
+    return partial(build_native_engine, SETTINGS, folder, load(folder, "cpu"))
+
+
+@pytest.fixture
+async def new_driver(engine_factory):
+    """Start engines on demand. After the test, check the rules that hold for every job."""
+    drivers: list[Driver] = []
+    async with AsyncExitStack() as cleanup:
+
+        def start() -> Driver:
+            drivers.append(Driver(engine_factory()))
+            cleanup.push_async_callback(drivers[-1].engine.aclose)
+            return drivers[-1]
+
+        yield start
+    for driver in drivers:
+        assert_no_pages_in_use(driver.engine)
+        assert driver.sink_threads <= {threading.current_thread()}, "events arrive on the event loop"
+        for run in driver.runs.values():
+            assert run.events_of(JobEnded) == run.events[-1:], "JobEnded comes once, and last"
+
+
+@pytest.fixture
+async def driver(new_driver) -> Driver:
+    return new_driver()
+
+
+async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) -> None:
+    engine = driver.engine
+    await engine.warm_up()
+    assert engine.prefill_costs() and engine.decode_costs()
+    assert not driver.sink_threads and not engine.take_evicted() and not engine.residency_since(None).added
+    assert set(engine.stats().pages) == {group.name for group in driver.info.model.groups}
+    assert all(pages.free == pages.total for pages in engine.stats().pages.values())
+    assert engine.queue_ms() == 0
+    tokens = prompt(600)
+    restoring = driver.reserve(tokens, chain=stored_chain(driver.info.model, tokens[:256]))
+    assert engine.queue_ms() > 0
+    await driver.finish(driver.submit(restoring))
+
+
+async def test_events_follow_the_documented_order(driver: Driver) -> None:
+    run = await driver.generate(prompt(500), 40, sampling=Sampling(logprobs=2))
+    milestones = run.events_of(JobStarted | PrefillFinished | TokensGenerated | JobEnded)
+    order = [event_type for event_type, _ in itertools.groupby(map(type, milestones))]
+    assert order == [JobStarted, PrefillFinished, TokensGenerated, JobEnded]
+    assert run.events[-1] == JobEnded(run.assignment, FinishReason.LENGTH)
+    assert (run.computed_tokens, len(run.tokens)) == (500, 40)
+    assert all(len(event.logprobs) == len(event.tokens) for event in run.events_of(TokensGenerated))
+    assert [(chunk.start, chunk.end) for chunk in run.ranges] == [(0, 256), (256, 512), (512, 528)]
+    expected = stored_chain(driver.info.model, prompt(500) + run.tokens[:-1])
+    assert [chunk.hash for chunk in run.ranges] == [entry.chunk.hash for entry in expected]
+
+
+async def test_a_stop_token_is_reported_and_ends_the_job(driver: Driver) -> None:
+    run = await driver.generate(prompt(20), stop_token_ids=tuple(range(driver.info.model.vocab_size)))
+    assert (len(run.tokens), run.events[-1].finish_reason) == (1, FinishReason.STOP)
+
+
+async def test_a_sampled_stream_resumes_identically_on_another_engine(driver: Driver, new_driver) -> None:
+    sampling = Sampling(temperature=0.9, frequency_penalty=0.8, seed=7)
+    whole = await driver.generate(prompt(40), 16, sampling=sampling)
+    resumed = await new_driver().generate(prompt(40) + whole.tokens[:6], 10, sampling=sampling, output_start=40)
+    assert resumed.tokens == whole.tokens[6:]
+
+
+async def test_prefixes_are_reused_only_within_a_tenant(driver: Driver) -> None:
+    first = await driver.generate(prompt(300))
+    again = await driver.generate(prompt(300), min_cached_tokens=256)
+    assert again.tokens == first.tokens
+    assert again.computed_tokens == 300 - again.reservation.cached_tokens <= driver.info.page_size
+    with pytest.raises(AdmissionError) as refused:
+        driver.reserve(prompt(300), min_cached_tokens=256, tenant_salt="cd" * 32)
+    assert refused.value.reason is DeclineReason.PREFIX_GONE
+    assert (await driver.generate(prompt(300), tenant_salt="cd" * 32)).computed_tokens == 300
+
+
+async def test_every_admitted_request_completes_in_a_full_cache(driver: Driver) -> None:
+    runs = driver.fill_cache()
+    before = driver.engine.stats()
+    assert len(runs) > driver.info.lanes
+    assert not driver.fill_cache() and driver.engine.stats() == before, "a refusal changes nothing"
+    for run in runs:
+        driver.submit(run)
+    for run in runs:
+        assert len((await driver.finish(run)).tokens) == 20
+
+
+async def test_an_invalid_request_fails_alone(driver: Driver) -> None:
+    valid = driver.submit(driver.reserve(prompt(20)))
+    invalid = await driver.generate(prompt(20), sampling=Sampling(grammar="no such grammar"))
+    assert "grammar" in invalid.events[-1].error
+    assert len((await driver.finish(valid)).tokens) == 4
+
+
+@pytest.mark.parametrize("started", [False, True])
+async def test_cancel_ends_the_job(driver: Driver, started: bool) -> None:
+    run = driver.submit(driver.reserve(prompt(20), 2_000))
+    if started:
+        await until(lambda: run.tokens)
+    driver.engine.cancel(run.assignment)
+    assert (await driver.finish(run)).events[-1] == JobEnded(run.assignment, cancelled=True)
+    driver.engine.cancel(run.assignment)
+    driver.engine.cancel(AssignmentId("unknown", 1))
+    assert len((await driver.generate(prompt(20))).tokens) == 4
+
+
+async def test_close_cancels_all_jobs_and_fails_later_ones(driver: Driver) -> None:
+    *runs, late = [driver.reserve(prompt(260), 200) for _ in range(3)]
+    for run in runs:
+        driver.submit(run)
+    await driver.engine.aclose()
+    for run in runs:
+        assert run.events[-1].cancelled
+        await driver.finish(run)
+    assert (await driver.finish(driver.submit(late))).events[-1].error
+
+
+@pytest.mark.parametrize(("available_chunks", "restored_tokens"), [(4, 896), (2, 512), (0, 0)])
+async def test_captured_chunks_replace_prefill_on_another_engine(
+    driver: Driver, new_driver, available_chunks: int, restored_tokens: int
+) -> None:
+    tokens = prompt(900)
+    original = await driver.generate(tokens, 8)
+    objects = await driver.checkpoint(original)
+
+    other, chain = new_driver(), stored_chain(driver.info.model, tokens)
+    run = other.reserve(tokens, 8, chain=chain)
+    assert run.reservation == Reservation(0, chain)
+    await other.load(run, other.engine.plan_load(run.assignment, chain)[:available_chunks], objects)
+    if 0 < available_chunks < len(chain):
+        await other.load(run, other.engine.plan_load(run.assignment, chain[:available_chunks]), objects)
+    assert other.engine.finish_load(run.assignment, restored_tokens) == restored_tokens
+    await other.finish(other.submit(run))
+    assert (run.tokens, run.computed_tokens) == (original.tokens, 900 - restored_tokens)
+    assert all(chunk.end > restored_tokens for chunk in run.ranges), "restored chunks are not stored again"
+
+
+async def test_chunks_that_were_not_loaded_do_not_count(driver: Driver) -> None:
+    chain = stored_chain(driver.info.model, prompt(256))
+    run = driver.reserve(prompt(300), chain=chain)
+    driver.engine.plan_load(run.assignment, chain)
+    assert driver.engine.finish_load(run.assignment, 256) == 0
+    assert not driver.engine.release(run.assignment)
+    assert driver.engine.load_meter is not None
+
+
+async def test_a_dropped_chain_can_be_backfilled_once(driver: Driver) -> None:
+    engine, run = driver.engine, await driver.generate(prompt(300))
+    for chunk in run.ranges:
+        engine.settle_checkpoint(chunk, durable=False)
+    assert list(engine.backfill(run.ranges[-1])) == run.ranges
+    skipped, *others = (group.name for group in driver.info.layout.groups)
+    assert set(await asyncio.to_thread(engine.capture, run.ranges[0], [skipped])) == set(others)
+    await driver.checkpoint(run)
+    assert not engine.backfill(run.ranges[-1])
+
+
+async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver: Driver) -> None:
+    engine = driver.engine
+    engine.set_tier_costs([TierCost(Tier.SSD, 1.0, 1e6)])
+    digest = stored_chain(driver.info.model, prompt(256))[0].chunk.hash
+    empty = engine.residency_since(None)
+    run = driver.reserve(prompt(300))
+    assert [(prefix.hash, prefix.tier) for prefix in engine.inflight_prefixes()] == [(digest, Tier.INFLIGHT)]
+
+    await driver.finish(driver.submit(run))
+    cached = engine.residency_since(empty.version)
+    assert empty.snapshot and not cached.snapshot and not engine.inflight_prefixes()
+    assert (digest, 256, Tier.GPU) in {(prefix.hash, prefix.end, prefix.tier) for prefix in cached.added}
+
+    # The checkpoints are still pending, which must not protect the prefix from eviction.
+    for filler in driver.fill_cache():
+        engine.release(filler.assignment)
+    assert digest in engine.residency_since(cached.version).removed
+    assert list(engine.take_evicted()) == run.ranges
+    assert await asyncio.to_thread(engine.capture, run.ranges[0]) is None
+    assert sum(engine.stats().evicted_pages.values()) > 0
