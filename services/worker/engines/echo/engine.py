@@ -10,7 +10,7 @@ from itertools import count
 
 import numpy as np
 
-from libs.chunks.cost import CostMeter, Price
+from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.objects import ObjectView
 from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost, TokenLogprobs
 from libs.paging.tables import GroupPages
@@ -62,7 +62,7 @@ class EchoEngine(PagedEngine):
         super().__init__(info, {group.name: settings.echo_pages for group in LAYOUT.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms
-        self._load_meter = CostMeter(Price(latency_ms=0.0, bytes_per_ms=1e9))
+        self._load_meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1e9))
         self._lanes: dict[int, _Lane] = {}
         self._waiting: deque[Job] = deque()
         self._aborted: set[AssignmentId] = set()

@@ -145,7 +145,7 @@ class Driver:
         runs = []
         with pytest.raises(AdmissionError) as refused:
             for seed in itertools.count(100):
-                runs.append(self.reserve(prompt(200, seed), 20))
+                runs.append(self.reserve(prompt(200, seed), 20))  # noqa: PERF401
         assert refused.value.reason is DeclineReason.INSUFFICIENT_PAGES
         return runs
 
