@@ -87,6 +87,9 @@ format: setup  ## Format the Python code and the protos.
 protos: setup  ## Regenerate libs/contracts from the protos.
 	@$(BIN)/python protos/generate.py
 
+docs: setup  ## Regenerate docs/settings.md from the settings classes.
+	@$(BIN)/python -m docs.generate_settings
+
 # Local version tags such as +cpu are removed, because they would tie the lock to one platform's wheel.
 lock:  ## Resolve the dependencies afresh and rewrite requirements.lock.
 	@$(PYTHON) -m venv --clear .venv-lock

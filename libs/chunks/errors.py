@@ -1,7 +1,6 @@
-"""Why a tier did not deliver, each with its remedy. Damaged bytes are no tier error: they are an `ObjectError` of
-libs/continuation, and the tier that held them is told (`Tier.reject`).
+"""Exceptions raised by the chunk tiers.
 
-`retryable` says whether the same call may succeed shortly; `absent` that the tier answered and has nothing there.
+Corrupt bytes are not a tier error. Verification raises `libs.continuation.errors.ObjectError` for those.
 """
 
 from __future__ import annotations
@@ -10,7 +9,13 @@ from typing import ClassVar
 
 
 class TierError(Exception):
-    """Base. `reason` is a stable label for metrics; the message carries the value and the remedy."""
+    """A tier could not complete a call.
+
+    Attributes:
+        reason: A stable label for metrics.
+        retryable: Whether the same call may succeed shortly.
+        absent: Whether the tier works but does not have the object.
+    """
 
     reason: ClassVar[str] = "failed"
     retryable: ClassVar[bool] = False
@@ -29,27 +34,27 @@ class MissingObjectError(TierError):
 
 
 class SizeMismatchError(TierError):
-    """Something of another size lies under this key: not what its name promises."""
+    """The object under this key does not have the expected size."""
 
     reason = "other_object"
 
 
 class UnreachableError(TierError):
-    """Connection refused, reset or cut off in the middle of a body."""
+    """The connection was refused, reset, or closed in the middle of a response."""
 
     reason = "unreachable"
     retryable = True
 
 
 class TierTimeoutError(TierError):
-    """No answer within the time given, or silence on a connection."""
+    """The call exceeded its timeout, or its connection stalled."""
 
     reason = "slow"
     retryable = True
 
 
 class AccessRefusedError(TierError):
-    """The store knows us not, or forbids it."""
+    """The object store rejected the credentials or denied the request."""
 
     reason = "access_refused"
 
@@ -61,20 +66,20 @@ class MissingBucketError(TierError):
 
 
 class ServerFailedError(TierError):
-    """The store answered with an error of its own (5xx, slow down, nonsense)."""
+    """The object store or peer sent an error or a malformed response."""
 
     reason = "server_failed"
     retryable = True
 
 
 class AbortedError(TierError):
-    """Nobody wants the bytes any more."""
+    """The caller cancelled the read."""
 
     reason = "aborted"
 
 
 class TierFullError(TierError):
-    """No room: the cap is reached (or the disk full) and nothing can be evicted."""
+    """The tier or its disk is full, and eviction cannot free enough space."""
 
     reason = "full"
 
@@ -86,7 +91,7 @@ class TierClosedError(TierError):
 
 
 class DirectoryError(TierError):
-    """The chunk directory cannot be used: not writable, or no directory."""
+    """The SSD tier's directory cannot be created or written."""
 
     reason = "directory"
 
@@ -98,13 +103,13 @@ class DirectoryInUseError(DirectoryError):
 
 
 class StaleEpochError(TierError):
-    """A peer's address is another process by now: what was known of it holds no more."""
+    """The peer has restarted: the process at its address has a different epoch."""
 
     reason = "stale_epoch"
 
 
 class BusyPeerError(TierError):
-    """A peer serves as many as it may at a time."""
+    """The peer is already serving its maximum number of streams."""
 
     reason = "busy"
     retryable = True

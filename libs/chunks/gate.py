@@ -1,4 +1,4 @@
-"""Admission by bytes: first come, first served, on the event loop."""
+"""An asyncio semaphore weighted by bytes, which bounds the memory held by concurrent chunk transfers."""
 
 from __future__ import annotations
 
@@ -7,36 +7,37 @@ from collections import deque
 
 
 class ByteGate:
-    """At most `limit` bytes at a time; something larger than the limit passes alone."""
+    """Admits up to `limit` bytes at a time, in FIFO order. A request larger than the limit is admitted alone."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
-        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     @property
     def waiting(self) -> int:
-        """How many wait."""
-        return len(self._waiting)
+        """The number of callers blocked in `acquire`."""
+        return len(self._waiters)
 
     async def acquire(self, size: int) -> None:
-        """Waits for room. Cancelled, it takes none."""
-        if not self._waiting and self._fits(size):
+        """Wait until `size` bytes are available and take them. A cancelled call takes nothing."""
+        if not self._waiters and self._fits(size):
             self.used += size
             return
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting.append((size, turn))
+        admitted = asyncio.get_running_loop().create_future()
+        self._waiters.append((size, admitted))
         try:
-            await turn
+            await admitted
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
+            if admitted.done() and not admitted.cancelled():
                 self.release(size)
             else:
-                self._waiting = deque(item for item in self._waiting if item[1] is not turn)
+                self._waiters = deque(waiter for waiter in self._waiters if waiter[1] is not admitted)
                 self._admit()
             raise
 
     def release(self, size: int) -> None:
+        """Return `size` bytes and wake the waiters that now fit."""
         self.used -= size
         self._admit()
 
@@ -44,8 +45,8 @@ class ByteGate:
         return self.used + size <= self.limit or self.used == 0
 
     def _admit(self) -> None:
-        while self._waiting and self._fits(self._waiting[0][0]):
-            size, turn = self._waiting.popleft()
-            if not turn.done():
+        while self._waiters and self._fits(self._waiters[0][0]):
+            size, admitted = self._waiters.popleft()
+            if not admitted.done():
                 self.used += size
-                turn.set_result(None)
+                admitted.set_result(None)

@@ -1,8 +1,7 @@
-"""From untrusted bytes to a view that may be uploaded.
+"""Read a KV cache object from a tier and verify it before it is copied to the device.
 
-The full check (header, names, BLAKE3 over every byte, token ids) is made once for bytes at rest: a tier remembers which
-files it has handed out verified. What remains every time costs microseconds and depends on no hash: the header is the
-one asked for, and the token ids are the prompt's.
+The first read checks the header, the BLAKE3 hash of all bytes and the token ids. The RAM and SSD tiers remember which
+objects passed, so later reads of unchanged bytes skip the hash and compare only the header and the token ids.
 """
 
 from __future__ import annotations
@@ -19,77 +18,84 @@ from libs.continuation.objects import ObjectView, open_object, view_object
 
 @dataclass(frozen=True, slots=True)
 class VerifiedObject:
-    """A verified object in place. `fresh`: every byte was hashed just now."""
+    """A checked object, which the caller must release.
+
+    Attributes:
+        view: Zero-copy access to the tensors.
+        buffer: The bytes behind the view.
+        hashed: Whether this read hashed the bytes, as opposed to relying on an earlier read.
+    """
 
     view: ObjectView
     buffer: ObjectBuffer
     hashed: bool
 
     def release(self) -> None:
-        """Ends the view, then gives the bytes back."""
-        with suppress(BufferError):  # an array still looks at the bytes; they go with it
+        """Close the view and return the buffer to its tier."""
+        with suppress(BufferError):  # An array still references the bytes, which are freed along with it.
             self.view.release()
         self.buffer.release()
 
 
 def open_verified(
-    source: Source, wanted: ExpectedObject, *, timeout_s: float, abort: Transfer | None = None
+    source: Source, expected: ExpectedObject, *, timeout_s: float, abort: Transfer | None = None
 ) -> VerifiedObject:
-    """Raises TierError, or ObjectError after the tier has been told to reject the bytes.
+    """Read an object and check that it is the expected one.
 
-    Bytes that were hashed count for the tier's price; those verified before come from the page cache, at no price.
+    Only reads that hash the bytes update the tier's cost estimate. Repeated reads come from the page cache and would
+    make the tier look faster than it is.
+
+    Raises:
+        TierError: If the tier cannot deliver the bytes.
+        ObjectError: If a check fails. Corrupt bytes are first reported through `Source.reject`.
     """
     with source.meter.reading() as read:
-        opened = _open(source, wanted, timeout_s, abort)
+        opened = _open(source, expected, timeout_s, abort)
         if opened.hashed:
             read.bytes = opened.view.data.nbytes
     return opened
 
 
-def _open(source: Source, wanted: ExpectedObject, timeout_s: float, abort: Transfer | None) -> VerifiedObject:
-    held = source.get(wanted.key, wanted.size, timeout_s=timeout_s, abort=abort)
-    fresh = not held.verified
+def _open(source: Source, expected: ExpectedObject, timeout_s: float, abort: Transfer | None) -> VerifiedObject:
+    buffer = source.get(expected.key, expected.size, timeout_s=timeout_s, abort=abort)
+    hashed = not buffer.verified
     try:
-        view = _verified(held, wanted) if fresh else _seen_before(held, wanted)
+        view = _check_fully(buffer, expected) if hashed else _check_identity(buffer, expected)
     except ObjectError as error:
-        held.release()
-        if not _is_the_prompts_fault(error, fresh):
-            source.reject(wanted.key, error)
+        buffer.release()
+        # If previously verified bytes disagree with the prompt, the request is wrong and the object is intact.
+        if hashed or not isinstance(error, TokenMismatchError):
+            source.reject(expected.key, error)
         raise
     except BaseException:
-        held.release()
+        buffer.release()
         raise
-    return VerifiedObject(view, held, fresh)
+    return VerifiedObject(view, buffer, hashed)
 
 
 def check_tokens(view: ObjectView, tokens: Tokens) -> None:
     """Raises TokenMismatchError unless the object holds exactly these token ids."""
     if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
-        raise TokenMismatchError(f"object {view.metadata.hash} holds other token ids than the prompt: recompute")
+        raise TokenMismatchError(f"object {view.metadata.hash} does not match the prompt's token ids: recompute it")
 
 
-def _verified(held: ObjectBuffer, wanted: ExpectedObject) -> ObjectView:
+def _check_fully(buffer: ObjectBuffer, expected: ExpectedObject) -> ObjectView:
     view = open_object(
-        held.data, metadata=wanted.metadata, group=wanted.group, content=wanted.content, tokens=wanted.tokens
+        buffer.data, metadata=expected.metadata, group=expected.group, content=expected.content, tokens=expected.tokens
     )
-    held.mark_verified()
+    buffer.mark_verified()
     return view
 
 
-def _seen_before(held: ObjectBuffer, wanted: ExpectedObject) -> ObjectView:
-    view = view_object(held.data)
+def _check_identity(buffer: ObjectBuffer, expected: ExpectedObject) -> ObjectView:
+    view = view_object(buffer.data)
     try:
-        if view.metadata != wanted.metadata or view.group != wanted.group:
+        if view.metadata != expected.metadata or view.group != expected.group:
             raise SwappedObjectError(
-                f"object is {view.metadata}, {wanted.metadata} was asked for: quarantine it and recompute"
+                f"object is {view.metadata}, expected {expected.metadata}: quarantine it and recompute"
             )
-        check_tokens(view, wanted.tokens)
+        check_tokens(view, expected.tokens)
     except BaseException:
         view.release()
         raise
     return view
-
-
-def _is_the_prompts_fault(error: ObjectError, fresh: bool) -> bool:
-    """Bytes verified before hold what their name says; another prompt under the same hash does not damage them."""
-    return isinstance(error, TokenMismatchError) and not fresh

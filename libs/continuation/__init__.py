@@ -1,12 +1,16 @@
-"""Identity and bytes of a continuation: what a stretch of attention state is called, and how it is stored.
+"""How KV cache chunks are identified and serialized.
 
-A continuation is cut into chunks of 256 processed tokens. A chunk's name is a hash over everything its values
-depend on: the model's weights, architecture, layer layout and numeric recipe (`fingerprint`), the tenant
-(`tenancy`), and every token before and in it (`chain`). Layers that keep the same shape of state form a group
-(`layout`), and a chunk is one immutable safetensors file per group (`objects`) under a key derived from these names
-(`keys`).
+A continuation is the KV cache of a token prefix, from which any compatible worker can continue generating. It is split
+into chunks of 256 tokens. A chunk's hash covers everything that determines its values and its visibility:
 
-Everything here is pure: no clock, no file, no network, no randomness; the same arguments give the same bytes in
-every process, on every machine. The encodings are frozen (tests/libs/continuation/golden.json): changing one loses every
-cache there is.
+- `fingerprint`: the model's weights, architecture, KV layout and numerics;
+- `tenancy`: a secret salt per tenant;
+- `chain`: the chunk's tokens and all tokens before them.
+
+Layers with the same KV shape and attention window form a group (`layout`). A chunk is stored as one immutable
+safetensors file per group (`objects`, `object_format`) under a key built from these ids (`keys`). `hashing` and
+`canonical` define the underlying encodings.
+
+The package is deterministic and does no I/O. Changing an encoding marked "Frozen" invalidates every stored cache, so
+tests/libs/continuation/golden.json pins them.
 """

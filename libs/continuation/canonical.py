@@ -1,8 +1,7 @@
-"""Canonical JSON: one text per value, so that a hash over it identifies the value.
+"""Canonical JSON: equal values serialize to identical text, so the text can be hashed.
 
-FROZEN: object keys sorted by code point, separators "," and ":" without spaces, non-ASCII escaped as \\uXXXX,
-integers in decimal, floats in the shortest form that round-trips (Python's repr), no NaN or infinity. 1 and 1.0 are
-different values: a descriptor gives each field one type.
+Frozen: keys are sorted by code point, separators have no spaces, and non-ASCII characters are escaped as \\uXXXX.
+Floats use Python's `repr`, so 1 and 1.0 are different values.
 """
 
 import json
@@ -15,11 +14,11 @@ JsonValue = None | bool | int | float | str | Sequence["JsonValue"] | Mapping[st
 
 
 def canonical_json(value: JsonValue) -> str:
-    """The one JSON text of a value by the module's frozen rules.
+    """Serialize a value as canonical JSON.
 
     Raises:
-        IdentityError: NaN or infinity, a key that is not a string (JSON would turn 1 and "1" into one key), or a value
-            JSON does not have.
+        IdentityError: If the value contains NaN, infinity, a non-JSON type, or a key that is not a string.
+            JSON would merge the keys 1 and "1".
     """
     _check_json(value, "$")
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False)
@@ -36,6 +35,6 @@ def _check_json(value: object, path: str) -> None:
             _check_json(item, f"{path}[{index}]")
     elif isinstance(value, float):
         if not math.isfinite(value):
-            raise IdentityError(f"{path} is {value}: JSON has no such number")
+            raise IdentityError(f"{path} is {value}: JSON numbers must be finite")
     elif value is not None and not isinstance(value, (str, int)):
         raise IdentityError(f"{path} is a {type(value).__name__}: pass null, bool, numbers, strings, lists and objects")

@@ -1,19 +1,16 @@
-"""The prefix-hash chain: a chunk's hash names its tokens and everything before them.
+"""The prefix hash chain that identifies KV cache chunks, similar to vLLM's block hashes.
 
-root = H("root", fingerprint, chunk size, salt); h_i = H("chunk", h_{i-1}, tokens of chunk i). Equal text under another
-prefix, model or tenant has another hash, so a look-up needs no comparison of prompts. Two token lists share exactly the
-nodes of their common full chunks.
+    root = H("root", fingerprint, chunk size, tenant salt)
+    hash[i] = H("chunk", hash[i - 1], tokens of chunk i)
 
-A tail is a node over the first 16, 32, ... 240 tokens after a full chunk, hashed in the same way; it serves a
-history that does not end on a chunk boundary. Under one parent at most 15 tails are possible for a given
-continuation, so finding the longest published one takes 15 point reads, and at most 15 tokens are computed again.
+H is `hashing.derive`. A hash covers the model, the tenant and the entire prefix, so a prefix cache lookup never needs
+to compare prompts. Hashing can resume from any full chunk, given only its hash and the tokens that follow it.
 
-Hashing can go on from any known node: what lies before it is in its hash. Hence the router and the catalog, which
-hold the hash of the last node they know and the token ids after it, derive the same names as the worker that holds
-the prompt.
+A node of the chain is a full chunk of 256 tokens or a tail. A tail covers the first 16, 32, ... or 240 tokens after the
+last full chunk and is hashed the same way. Finding the longest stored tail takes at most 15 lookups, and at most 15
+tokens of a stored sequence need to be recomputed.
 
-FROZEN: CHUNK_TOKENS, TAIL_TOKENS (independent of any page size) and the two hashes above. The chunk size is part of the
-root, so a cluster with another one would share nothing with this one, rather than something false.
+Frozen: both formulas, `CHUNK_TOKENS` and `TAIL_TOKENS`. The sizes are independent of the engine's page size.
 """
 
 from collections.abc import Iterator
@@ -30,7 +27,7 @@ _CHUNK_BYTES = CHUNK_TOKENS * _TOKEN_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One link: `hash` covers positions [start, end) and, through `parent`, all before them. Hashes are hex."""
+    """A chunk or tail that covers token positions [start, end). `hash` and `parent` are hex digests."""
 
     hash: str
     parent: str
@@ -39,20 +36,20 @@ class Node:
 
     @property
     def is_tail(self) -> bool:
-        """Shorter than a chunk; nothing follows it in a chain."""
+        """Whether the node is shorter than a full chunk. A tail never has children."""
         return self.end - self.start < CHUNK_TOKENS
 
 
 def root(fingerprint: str, salt: str) -> str:
-    """The parent (hex) of the first chunk of every chain of one model and one tenant."""
+    """Return the parent hash of the first chunk, for one model and tenant."""
     return derive("root", to_raw(fingerprint, "fingerprint"), CHUNK_TOKENS, to_raw(salt, "salt")).hex()
 
 
 def node_hash(parent: str, tokens: Tokens) -> str:
-    """The hash (hex) of the chunk or tail that holds `tokens` after `parent`.
+    """Return the hash of the chunk or tail that holds `tokens` and follows `parent`.
 
     Raises:
-        IdentityError: a length that is neither a chunk's (256) nor a tail's (a multiple of 16 below it).
+        IdentityError: If the number of tokens is not a multiple of 16 from 16 to 256.
     """
     check_length(len(tokens))
     return derive("chunk", to_raw(parent, "parent"), pack_tokens(tokens)).hex()
@@ -62,54 +59,54 @@ def check_length(count: int) -> None:
     """Raises IdentityError unless a node may hold `count` tokens."""
     if not 0 < count <= CHUNK_TOKENS or count % TAIL_TOKENS:
         raise IdentityError(
-            f"a node of {count} tokens cannot exist: a chunk has {CHUNK_TOKENS}, "
-            f"a tail a multiple of {TAIL_TOKENS} below that"
+            f"invalid length of {count} tokens: a chunk has {CHUNK_TOKENS}, "
+            f"and a tail has a multiple of {TAIL_TOKENS} below that"
         )
 
 
 def check_start(start: int) -> None:
     """Raises IdentityError unless a node may begin at token `start`."""
     if start < 0 or start % CHUNK_TOKENS:
-        raise IdentityError(f"a node cannot begin at token {start}: only at multiples of {CHUNK_TOKENS}")
+        raise IdentityError(f"invalid start position {start}: chunks begin at multiples of {CHUNK_TOKENS}")
 
 
-def chunks_after(known: str, tokens: Tokens, start: int = 0) -> Iterator[Node]:
-    """The full chunks over `tokens`, hashed one by one as they are asked for.
+def chunks_after(parent: str, tokens: Tokens, start: int = 0) -> Iterator[Node]:
+    """Lazily yield the full chunks that follow a known node.
 
     Args:
-        known: hash of the last node known (a root or a full chunk), which ends at position `start`.
-        tokens: the ids from position `start` on; those after the last full chunk are left out (see `tails_after`).
+        parent: The hash of the root, or of the full chunk that ends at `start`.
+        tokens: Token ids from `start` on. Any after the last full chunk are ignored.
+        start: The position of `tokens[0]` in the sequence.
 
     Raises:
-        IdentityError: at the call, before the first node.
+        IdentityError: If an argument is invalid. It is raised by the call, before iteration begins.
     """
     check_start(start)
-    to_raw(known, "known node")
-    return _chunks(known, memoryview(pack_tokens(tokens)), start)
+    to_raw(parent, "parent")
+    return _chunks(parent, memoryview(pack_tokens(tokens)), start)
 
 
-def tails_after(known: str, tokens: Tokens, start: int = 0) -> tuple[Node, ...]:
-    """The possible tails (at most 15) directly under `known`, shortest first; arguments as in `chunks_after`.
+def tails_after(parent: str, tokens: Tokens, start: int = 0) -> tuple[Node, ...]:
+    """Return the possible tails that directly follow `parent`, shortest first. See `chunks_after` for the arguments.
 
-    More than a chunk of tokens may follow: where a chain breaks off in the catalog, a tail of the next chunk's first
-    tokens may still exist under the last node there is.
+    `tokens` may be longer than a chunk, because a tail may be cached even though the full chunk is not.
     """
     check_start(start)
-    to_raw(known, "known node")
-    return _tails(known, memoryview(pack_tokens(tokens[:CHUNK_TOKENS])), start)
+    to_raw(parent, "parent")
+    return _tails(parent, memoryview(pack_tokens(tokens[:CHUNK_TOKENS])), start)
 
 
-def _chunks(known: str, packed: memoryview, start: int) -> Iterator[Node]:
+def _chunks(parent: str, packed: memoryview, start: int) -> Iterator[Node]:
     for offset in range(0, len(packed) - _CHUNK_BYTES + 1, _CHUNK_BYTES):
-        node = _node(known, packed[offset : offset + _CHUNK_BYTES], start)
+        node = _node(parent, packed[offset : offset + _CHUNK_BYTES], start)
         yield node
-        known, start = node.hash, node.end
+        parent, start = node.hash, node.end
 
 
-def _tails(known: str, packed: memoryview, start: int) -> tuple[Node, ...]:
+def _tails(parent: str, packed: memoryview, start: int) -> tuple[Node, ...]:
     longest = min(len(packed) // _TOKEN_BYTES, CHUNK_TOKENS - 1)
     counts = range(TAIL_TOKENS, longest + 1, TAIL_TOKENS)
-    return tuple(_node(known, packed[: count * _TOKEN_BYTES], start) for count in counts)
+    return tuple(_node(parent, packed[: count * _TOKEN_BYTES], start) for count in counts)
 
 
 def _node(parent: str, packed: memoryview, start: int) -> Node:
@@ -119,10 +116,13 @@ def _node(parent: str, packed: memoryview, start: int) -> Node:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """The nodes over a growing token list, from `base` (a root or a known full chunk that ends at `start`) on.
+    """The immutable hash chain of a token sequence. Extending it hashes only the new chunks.
 
-    Immutable: `extend` returns a new chain that shares the nodes. `remainder` holds the packed ids after the last full
-    chunk, fewer than 256 of them, so extending by one token costs a copy of at most 1 KiB and hashes only what is new.
+    Attributes:
+        base: The hash of the root, or of the full chunk that ends at `start`.
+        start: The position of the first token.
+        chunks: The full chunks, in order.
+        remainder: The token ids after the last full chunk, packed as u32.
     """
 
     base: str
@@ -135,11 +135,11 @@ class Chain:
         to_raw(self.base, "chain base")
 
     def extend(self, tokens: Tokens) -> "Chain":
-        """The chain over this one's tokens followed by `tokens`."""
+        """Return a new chain with `tokens` appended."""
         packed = self.remainder + pack_tokens(tokens)
-        fresh = tuple(_chunks(self.head, memoryview(packed), self.full_end))
-        chunks = self.chunks + fresh if fresh else self.chunks
-        return Chain(self.base, self.start, chunks, packed[len(fresh) * _CHUNK_BYTES :])
+        new_chunks = tuple(_chunks(self.head, memoryview(packed), self.full_end))
+        chunks = self.chunks + new_chunks if new_chunks else self.chunks
+        return Chain(self.base, self.start, chunks, packed[len(new_chunks) * _CHUNK_BYTES :])
 
     @property
     def head(self) -> str:
@@ -162,17 +162,17 @@ class Chain:
 
     @property
     def tail(self) -> Node | None:
-        """The longest possible tail, the one to publish; None with fewer than 16 tokens left over."""
+        """The longest possible tail, which is the one to store, or None if fewer than 16 tokens remain."""
         length = len(self.remainder) // _TOKEN_BYTES // TAIL_TOKENS * TAIL_TOKENS
         return _node(self.head, memoryview(self.remainder)[: length * _TOKEN_BYTES], self.full_end) if length else None
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """The full chunks, then the longest tail where there is one: all but the last 15 tokens at most."""
+        """The full chunks followed by the longest tail, if any."""
         tail = self.tail
         return self.chunks if tail is None else (*self.chunks, tail)
 
 
 def plan(root_hash: str, tokens: Tokens) -> Chain:
-    """The chain of a whole token list under a root."""
+    """Return the chain of a token sequence that starts at position 0."""
     return Chain(root_hash).extend(tokens)

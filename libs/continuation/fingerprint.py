@@ -1,17 +1,16 @@
-"""Compatibility: two workers may exchange attention state exactly when their fingerprints are equal.
+"""The model fingerprint. Two workers can share KV cache if and only if their fingerprints are equal.
 
-fingerprint = H("fingerprint", "weights", w, "arch", a, "layout", l, "variant", v). None of the four parts holds a
-revision, a file name, a sharding or a library's version, so that moving, re-sharding or re-downloading a model
-keeps its caches.
+    fingerprint = H("fingerprint", "weights", w, "arch", a, "layout", l, "variant", v)
 
-FROZEN, where the design leaves the encoding open:
-- weights = H("weights", ...) over the tensors sorted by the code points of their names; each contributes, in
-  sequence and flat, the fields name (string), dtype (string, safetensors' spelling as stored: "F32", "BF16", ...),
-  number of dims (integer), each dim (integer), raw 32-byte BLAKE3-256 of the tensor's little-endian bytes. The
-  number of dims precedes the dims, so the sequence of fields parses in one way only and no list of tensors can pass
-  for another.
-- w enters as raw bytes; a, l and v as UTF-8 text (a and l canonical JSON, see `canonical`); "weights", "arch",
-  "layout", "variant" as strings.
+H is `hashing.derive`. No input depends on file names, sharding, repository revisions or library versions, so a model
+keeps its cache when it is moved, resharded or downloaded again.
+
+Frozen:
+
+- w is the raw hash H("weights", ...) over the tensors, sorted by name. Each tensor contributes its name, safetensors
+  dtype, number of dimensions, each dimension, and the raw BLAKE3 hash of its little-endian bytes. The number of
+  dimensions makes the flat sequence of fields unambiguous.
+- a and l are canonical JSON, and v is `Variant.text`.
 """
 
 import re
@@ -28,7 +27,7 @@ _VARIANT_PART = re.compile(r"[a-z0-9][a-z0-9_-]*")
 
 @dataclass(frozen=True, slots=True)
 class TensorIdentity:
-    """A stored weight tensor: name, safetensors dtype ("F32"), dims, and the BLAKE3-256 (hex) of its raw LE bytes."""
+    """A weight tensor's name, safetensors dtype (such as "F32"), shape, and the hex BLAKE3 hash of its bytes."""
 
     name: str
     dtype: str
@@ -38,10 +37,17 @@ class TensorIdentity:
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """The numeric recipe, fixed per variant and never chosen per start: `cpu.float32.none.paged.fp32.1`.
+    """The execution choices that affect a model's numerical results, such as `cpu.float32.none.paged.fp32.1`.
 
-    `revision` grows whenever a change of kernels alters results beyond a float tie. No part may be "auto": a choice
-    resolved differently on two workers would give one fingerprint to two numeric recipes.
+    No field may be "auto", because two workers could resolve it differently and still share a fingerprint.
+
+    Attributes:
+        device: The device type.
+        dtype: The compute dtype.
+        quant: The quantization scheme, or "none".
+        attention: The attention implementation.
+        head_product: How the LM head's matrix product is computed.
+        revision: Incremented when a kernel change alters results by more than rounding.
     """
 
     device: str
@@ -63,15 +69,15 @@ class Variant:
 
     @property
     def text(self) -> str:
-        """`<device>.<dtype>.<quant>.<attention>.<head product>.<n>`."""
+        """The fields joined by dots, as hashed into the fingerprint."""
         return ".".join((self.device, self.dtype, self.quant, self.attention, self.head_product, str(self.revision)))
 
 
 def weights(tensors: Iterable[TensorIdentity]) -> str:
-    """Identity (hex) of a set of stored tensors, in whatever order and however sharded they arrive.
+    """Return the hex hash of a model's weight tensors, regardless of their order.
 
     Raises:
-        IdentityError: no tensors, two of one name, or a malformed hash or dim.
+        IdentityError: If there are no tensors, a name repeats, or a hash or dimension is invalid.
     """
     fields: list[Field] = []
     previous: str | None = None
@@ -87,13 +93,14 @@ def weights(tensors: Iterable[TensorIdentity]) -> str:
 
 
 def fingerprint(weights_id: str, arch: Mapping[str, JsonValue], layout: Layout, variant: Variant) -> str:
-    """The fingerprint, 64 hex digits.
+    """Return the model fingerprint as 64 hex digits.
 
     Args:
-        weights_id: from `weights`.
-        arch: the listed fields of our own model descriptor, never a library's whole configuration.
-        layout: the model's layer groups.
-        variant: the resolved numeric recipe.
+        weights_id: The result of `weights`.
+        arch: Architecture fields from Segue's model descriptor. Do not pass a whole transformers config, which
+            changes between library versions.
+        layout: The model's layer groups.
+        variant: The execution choices that affect numerics.
     """
     return derive(
         "fingerprint",

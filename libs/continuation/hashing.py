@@ -1,14 +1,11 @@
-"""The one hash behind every id: H(domain, f1..fn).
+"""The hash functions and byte encodings behind chunk, model and tenant ids.
 
-BLAKE3-256 in derive-key mode with context `"segue v1 " + domain`, over each field as its byte length (u32
-little-endian) followed by its bytes. The domain separates uses of equal fields; the lengths keep a field from
-running into its neighbour ("ab","c" is not "a","bc"). Integers are u64 little-endian, strings UTF-8, hashes their
-raw 32 bytes, token lists each id as u32 little-endian. Types are not tagged: within a domain the position of a
-field fixes its type.
+H(domain, fields...) is BLAKE3-256 in derive-key mode with the context `"segue v1 " + domain`. Each field is preceded by
+its length as a u32, so ("ab", "c") and ("a", "bc") hash differently. Integers are u64, strings are UTF-8, hashes are
+their 32 raw bytes, and token ids are u32. All numbers are little-endian. Fields carry no type tag, because the domain
+and position determine the type. APIs, messages and keys write ids as lowercase hex.
 
-Ids are 32 bytes; their text form, used in every API, message and key, is lowercase hex.
-
-FROZEN: the context prefix, the domains' names and the field encoding.
+Frozen: the context prefix, the domain names and the field encoding.
 """
 
 import hashlib
@@ -29,7 +26,7 @@ if TYPE_CHECKING:
 
 CONTEXT_PREFIX = "segue v1 "
 HASH_BYTES = 32
-MAX_TOKEN_ID = 2**31 - 1  # stored as int32 in objects, hashed as u32: the same four bytes for every id up to here
+MAX_TOKEN_ID = 2**31 - 1  # Ids are stored as int32 and hashed as u32, which agree up to this value.
 
 Domain = Literal["weights", "fingerprint", "root", "chunk", "owner"]
 Field = str | int | bytes | memoryview
@@ -37,10 +34,10 @@ Tokens = Sequence[int] | npt.NDArray[np.integer]
 
 
 def derive(domain: Domain, *fields: Field) -> bytes:
-    """H(domain, fields): 32 raw bytes.
+    """Return H(domain, fields...) as 32 raw bytes.
 
     Raises:
-        IdentityError: an integer outside u64, a field of 2^32 bytes or more, or a type without an encoding.
+        IdentityError: If an integer does not fit u64, a field is 4 GiB or larger, or a type is unsupported.
     """
     hasher = blake3(derive_key_context=CONTEXT_PREFIX + domain)
     for field in fields:
@@ -68,22 +65,22 @@ def _encode(field: Field) -> bytes | memoryview:
     return encoded
 
 
-def to_raw(text: str, what: str, size: int = HASH_BYTES) -> bytes:
-    """The raw bytes of a lowercase hex id; `what` names it in the error.
+def to_raw(text: str, label: str, size: int = HASH_BYTES) -> bytes:
+    """Validate and decode a hex id of `size` bytes. `label` names the id in the error message.
 
     Raises:
-        IdentityError: not exactly 2 x size lowercase hex digits. Upper case is refused: an id has one spelling.
+        IdentityError: If the text is not exactly `2 * size` lowercase hex digits.
     """
     if not isinstance(text, str) or not re.fullmatch(f"[0-9a-f]{{{2 * size}}}", text):
-        raise IdentityError(f"{what} is {text!r}: expected {2 * size} lowercase hex digits")
+        raise IdentityError(f"{label} is {text!r}: expected {2 * size} lowercase hex digits")
     return bytes.fromhex(text)
 
 
 def pack_tokens(tokens: Tokens) -> bytes:
-    """Token ids as u32 little-endian, concatenated: `4 * len(tokens)` bytes. Also the bytes of an int32 LE tensor.
+    """Encode token ids as little-endian u32, which gives the same bytes as an int32 tensor.
 
     Raises:
-        IdentityError: an id outside [0, 2^31), a value that is no integer, or packed bytes passed in place of ids.
+        IdentityError: If `tokens` is not a sequence of integers in [0, 2^31).
     """
     if isinstance(tokens, (bytes, bytearray, memoryview, str)):
         raise IdentityError(f"tokens are {type(tokens).__name__}: pass the ids as a sequence of integers")
@@ -98,14 +95,14 @@ def pack_tokens(tokens: Tokens) -> bytes:
     if sys.byteorder == "big":  # pragma: no cover - the encoding is little-endian on every host
         packed.byteswap()
     encoded = packed.tobytes()
-    # Every fourth byte is an id's highest. numpy would let the interpreter lock go: beside a thread that computes, it
-    # takes longer to come by again than all the rest.
+    # Test the top bit of each id without numpy. numpy releases the GIL, and regaining it from a busy compute thread
+    # takes longer than the rest of this function.
     if not encoded[3::4].isascii():
-        raise IdentityError(f"token id {_largest(encoded)} is above {MAX_TOKEN_ID}: objects store ids as int32")
+        raise IdentityError(f"token id {_max_token_id(encoded)} is above {MAX_TOKEN_ID}: objects store ids as int32")
     return encoded
 
 
-def _largest(encoded: bytes) -> int:
+def _max_token_id(encoded: bytes) -> int:
     return int(np.frombuffer(encoded, dtype="<u4").max())
 
 
@@ -118,20 +115,20 @@ def _pack_array(tokens: npt.NDArray[np.integer]) -> bytes:
 
 
 def tokens_sha256(tokens: Tokens) -> str:
-    """SHA-256 (hex) over the u32-LE ids: the catalog's check, by an unrelated hash, that a node has one token list."""
+    """Return the hex SHA-256 of packed token ids. The catalog uses it as an independent check on chunk hashes."""
     return hashlib.sha256(pack_tokens(tokens)).hexdigest()
 
 
 def content_id(*parts: "Buffer") -> str:
-    """Plain BLAKE3-256 (hex) of the parts' concatenated bytes: the content id of an object, the hash of a raw tensor.
+    """Return the hex BLAKE3-256 of the concatenated parts, which identifies an object's or tensor's exact bytes.
 
-    Each part must be C-contiguous. The interpreter lock is released while large parts are hashed.
+    Each part must be C-contiguous. The GIL is released while large parts are hashed.
     """
     return content_id_of(parts)
 
 
 def content_id_of(parts: "Iterable[Buffer]") -> str:
-    """`content_id` of parts that arrive one by one, such as the fragments of a file being read."""
+    """Return the `content_id` of a stream of parts, such as the blocks of a file."""
     hasher = blake3()
     for part in parts:
         hasher.update(part)

@@ -1,10 +1,10 @@
-"""Object keys: `v1/<fingerprint>/<owner>/<hash>/<group>/<content id>.safetensors`.
+"""Keys of stored KV cache objects: `v1/<fingerprint>/<owner>/<hash>/<group>/<content id>.safetensors`.
 
-The same text is the key in the bucket and the path below a chunk directory. The content id in it makes put-if-absent
-idempotent (the loser of a race is an orphan for garbage collection) and lets the catalog be rebuilt from a listing; the
-owner before the hash lets one listing find all of a tenant's objects.
+The same text is the S3 key and the relative path in the SSD tier. Because it includes the content id, writes are
+idempotent and the catalog can be rebuilt from the bucket. The owner precedes the chunk hash, so one prefix listing
+finds all of a tenant's objects for a model.
 
-FROZEN: the order and spelling of the parts.
+Frozen: the order and spelling of the parts.
 """
 
 import re
@@ -21,10 +21,17 @@ _GROUP = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*")
 
 @dataclass(frozen=True, slots=True)
 class ObjectKey:
-    """The parts of a key; ids are hex.
+    """A validated object key, which is safe to use as a relative path. Ids are lowercase hex.
+
+    Attributes:
+        fingerprint: Identifies the model.
+        owner: Identifies the tenant.
+        hash: The chunk's prefix hash.
+        group: The layer group's name.
+        content_id: The BLAKE3 hash of the object's bytes.
 
     Raises:
-        IdentityError: a malformed part. So no key can leave its directory, whatever it was parsed from.
+        IdentityError: If a part is malformed.
     """
 
     fingerprint: str
@@ -43,36 +50,38 @@ class ObjectKey:
 
     @property
     def text(self) -> str:
-        """The key, parts joined by '/'."""
+        """The key as a slash-separated string."""
         return f"{key_prefix(self.fingerprint, self.owner, self.hash)}{self.group}/{self.content_id}{SUFFIX}"
 
 
-def key_prefix(fingerprint: str, owner: str | None = None, node: str | None = None) -> str:
-    """The prefix, ending in '/', of all keys of a model, of one owner in it, or of one node of that owner.
+def key_prefix(fingerprint: str, owner: str | None = None, chunk_hash: str | None = None) -> str:
+    """Return the listing prefix, ending in "/", for a model, for one of its tenants, or for one chunk.
 
     Raises:
-        IdentityError: a malformed id, or a node without its owner.
+        IdentityError: If an id is malformed, or `chunk_hash` is given without `owner`.
     """
     to_raw(fingerprint, "fingerprint")
     parts = [KEY_VERSION, fingerprint]
     if owner is not None:
         to_raw(owner, "owner", OWNER_BYTES)
         parts.append(owner)
-    if node is not None:
+    if chunk_hash is not None:
         if owner is None:
-            raise IdentityError(f"node {node} without an owner has no key prefix: pass the owner too")
-        to_raw(node, "hash")
-        parts.append(node)
+            raise IdentityError(f"chunk {chunk_hash} without an owner has no key prefix: pass the owner too")
+        to_raw(chunk_hash, "hash")
+        parts.append(chunk_hash)
     return "/".join(parts) + "/"
 
 
 def parse_key(text: str) -> ObjectKey:
-    """The parts of a key.
+    """Parse the result of `ObjectKey.text`.
 
     Raises:
-        IdentityError: not a key of this version; a listing skips and counts it.
+        IdentityError: If the text is not a valid version 1 key.
     """
     parts = text.split("/")
     if len(parts) != 6 or parts[0] != KEY_VERSION or not parts[5].endswith(SUFFIX):
-        raise IdentityError(f"{text!r} is no object key: expected v1/<fingerprint>/<owner>/<hash>/<group>/<id>{SUFFIX}")
+        raise IdentityError(
+            f"{text!r} is not an object key: expected v1/<fingerprint>/<owner>/<hash>/<group>/<id>{SUFFIX}"
+        )
     return ObjectKey(parts[1], parts[2], parts[3], parts[4], parts[5].removesuffix(SUFFIX))

@@ -1,18 +1,15 @@
-"""Layer groups, and which of their chunks a restore needs.
+"""The KV cache layout of a model, and the objects needed to restore a prefix.
 
-Layers that keep state of one shape over one window form a group: full attention keeps every position, a sliding
-window of w only the last w matter. A chunk is one object per group. Positions [0, P) can be restored when every
-full group has [0, P) and every windowed group has [max(0, P - w), P); so for a long history most chunks' windowed
-objects are never read. (The next query, at P, looks back w - 1 positions and itself; the w-th is kept so that the
-rule does not depend on whether a model counts the query in.)
+Layers with the same KV shape, dtype and attention window form a group. A chunk is stored as one object per group.
 
-A chunk may lack its windowed objects: it then carries no boundary of its own, but still serves boundaries far
-behind it. Objects are present or absent as a whole. A boundary may lie inside a node (the last token of a fully
-known prompt must be computed again for its logits): the node is matched and fetched whole, its last rows are left
-unused.
+The boundary is the number of prefix tokens to restore. For boundary P, a full-attention group needs positions [0, P),
+and a group with sliding window w needs only [max(0, P - w), P). Keeping w positions works whether or not a model counts
+the query in its window. A chunk without its sliding-window objects is therefore still useful for much later boundaries.
 
-FROZEN: the groups' names and the layout's JSON, `[[name, layer indices], ...]` ordered by first layer (both are in the
-fingerprint).
+A node is a full chunk or a shorter tail (see `chain`). The boundary may fall inside one, for example because the last
+prompt token must be recomputed for its logits. The whole node is then fetched and its extra rows are ignored.
+
+Frozen: the group names and `Layout.json`, which are part of the model fingerprint.
 """
 
 import re
@@ -23,7 +20,7 @@ from typing import Protocol
 from libs.continuation.canonical import canonical_json
 from libs.continuation.errors import IdentityError
 
-# name in descriptors and group names -> (name in safetensors headers, bytes per value)
+# Maps a dtype to its safetensors name and its size in bytes.
 DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 2), "bfloat16": ("BF16", 2)}
 
 _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
@@ -31,7 +28,7 @@ _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*
 
 @dataclass(frozen=True, slots=True)
 class LayerSpec:
-    """One layer of a model as its descriptor lists it. `window` in tokens, None for full attention."""
+    """The KV shape of one layer. `window` is the sliding window in tokens, or None for full attention."""
 
     index: int
     window: int | None
@@ -42,7 +39,7 @@ class LayerSpec:
 
 @dataclass(frozen=True, slots=True)
 class LayerGroup:
-    """Layers (ascending indices) whose keys and values have one shape, dtype and window."""
+    """Layers that share a KV shape, dtype and window. `layers` holds their indices in ascending order."""
 
     window: int | None
     kv_heads: int
@@ -64,7 +61,7 @@ class LayerGroup:
 
     @property
     def name(self) -> str:
-        """`full-kv1-d256-float32` or `w512-kv1-d256-float32`."""
+        """The name used in object keys, such as `full-kv1-d256-float32` or `w512-kv1-d256-float32`."""
         scope = "full" if self.window is None else f"w{self.window}"
         return f"{scope}-kv{self.kv_heads}-d{self.head_dim}-{self.dtype}"
 
@@ -79,26 +76,28 @@ class LayerGroup:
         return 2 * len(self.layers) * self.tensor_bytes_per_token
 
     def first_needed(self, boundary: int) -> int:
-        """The first position this group must hold for `boundary`."""
+        """Return the first position that this group needs to continue after `boundary` tokens."""
         return 0 if self.window is None else max(0, boundary - self.window)
 
 
 def parse_group_name(name: str, layers: tuple[int, ...]) -> LayerGroup:
-    """The group a name describes, with the layers it was found with.
+    """Rebuild a group from its name and its layer indices.
 
     Raises:
-        IdentityError: not a group's name.
+        IdentityError: If the name is malformed.
     """
     match = _GROUP_NAME.fullmatch(name)
     if match is None:
-        raise IdentityError(f"{name!r} is no layer group: expected e.g. full-kv1-d256-float32 or w512-kv1-d256-float32")
+        raise IdentityError(
+            f"{name!r} is not a layer group: expected e.g. full-kv1-d256-float32 or w512-kv1-d256-float32"
+        )
     window, kv_heads, head_dim, dtype = match.groups()
     return LayerGroup(int(window) if window else None, int(kv_heads), int(head_dim), dtype, layers)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupRange:
-    """Positions [start, end) of one group. Never empty."""
+    """A non-empty range of token positions [start, end) in one layer group."""
 
     group: str
     start: int
@@ -107,7 +106,7 @@ class GroupRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkNeed:
-    """Of the node at `node` in the list given, the object of `group`; of its rows those of positions [start, end)."""
+    """An object to fetch, and the positions [start, end) to use from it. `node` is an index into the node list."""
 
     node: int
     group: str
@@ -116,7 +115,7 @@ class ChunkNeed:
 
 
 class Span(Protocol):
-    """What the rules need of a node: the positions it covers."""
+    """Anything that covers the token positions [start, end), such as a chain node."""
 
     @property
     def start(self) -> int: ...
@@ -134,15 +133,15 @@ class Layout:
         layers = [layer for group in self.groups for layer in group.layers]
         if not layers or len(set(layers)) != len(layers):
             raise IdentityError(f"layout has layers {sorted(layers)}: expected each layer once, and at least one")
-        firsts = [group.layers[0] for group in self.groups]
-        if firsts != sorted(firsts) or len({group.name for group in self.groups}) != len(self.groups):
+        first_layers = [group.layers[0] for group in self.groups]
+        if first_layers != sorted(first_layers) or len({group.name for group in self.groups}) != len(self.groups):
             raise IdentityError(
                 "layout's groups must be distinct and ordered by first layer: build it with from_layers"
             )
 
     @classmethod
     def from_layers(cls, layers: Iterable[LayerSpec]) -> "Layout":
-        """Groups the layers by (window, KV heads, head dim, dtype)."""
+        """Group layers by window, KV heads, head dimension and dtype."""
         members: dict[tuple[int | None, int, int, str], list[int]] = {}
         for layer in sorted(layers, key=lambda layer: layer.index):
             members.setdefault((layer.window, layer.kv_heads, layer.head_dim, layer.dtype), []).append(layer.index)
@@ -155,18 +154,18 @@ class Layout:
 
     @property
     def bytes_per_token(self) -> int:
-        """Bytes of attention state per token while every group still holds it."""
+        """KV cache bytes for a token that is still inside every window."""
         return sum(group.bytes_per_token for group in self.groups)
 
     def group(self, name: str) -> LayerGroup:
-        """Raises IdentityError where the model has no such group."""
+        """Return the group with this name, or raise `IdentityError`."""
         for group in self.groups:
             if group.name == name:
                 return group
         raise IdentityError(f"no layer group {name!r} in this model: it has {[group.name for group in self.groups]}")
 
     def needed(self, boundary: int) -> tuple[GroupRange, ...]:
-        """Which positions of each group a restore of [0, boundary) needs, in the order of the groups."""
+        """Return the positions that each group needs to restore the first `boundary` tokens."""
         if boundary < 0:
             raise IdentityError(f"boundary {boundary} is negative: it counts processed tokens")
         if boundary == 0:
@@ -174,20 +173,17 @@ class Layout:
         return tuple(GroupRange(group.name, group.first_needed(boundary), boundary) for group in self.groups)
 
     def restore_bytes(self, boundary: int) -> int:
-        """Bytes of attention state that a restore of [0, boundary) brings to the device."""
+        """Return the KV cache bytes copied to the device when restoring the first `boundary` tokens."""
         return sum(group.bytes_per_token * (boundary - group.first_needed(boundary)) for group in self.groups)
 
 
 def needed_chunks(layout: Layout, nodes: Sequence[Span], boundary: int) -> tuple[ChunkNeed, ...]:
-    """The objects a restore of [0, boundary) reads, by node and then by group.
-
-    Args:
-        nodes: contiguous, the first at position 0; those past the boundary are not needed.
+    """Return the objects needed to restore the first `boundary` tokens, ordered by node and then by group.
 
     Raises:
-        IdentityError: the nodes do not cover the boundary or leave a gap.
+        IdentityError: If the nodes are not contiguous from position 0, or end before the boundary.
     """
-    covered = _covered(nodes)
+    covered = _covered_tokens(nodes)
     if boundary > covered:
         raise IdentityError(
             f"boundary {boundary} is past the {covered} tokens of the nodes given: pass the whole chain"
@@ -202,49 +198,51 @@ def needed_chunks(layout: Layout, nodes: Sequence[Span], boundary: int) -> tuple
 
 
 def longest_restorable(layout: Layout, nodes: Sequence[Span], present: Sequence[Collection[str]], limit: int) -> int:
-    """The largest boundary <= limit that the objects present can restore; 0 where none can.
+    """Return the length of the longest prefix that the available objects can restore, which may be 0.
 
     Args:
-        nodes: contiguous, the first at position 0.
-        present: for each node, the names of the groups whose object can be had.
+        layout: The model's layer groups.
+        nodes: Contiguous nodes, starting at position 0.
+        present: For each node, the names of the groups whose object is available.
+        limit: The maximum length to return.
     """
-    boundary = min(limit, _covered(nodes))
+    boundary = min(limit, _covered_tokens(nodes))
     if len(present) != len(nodes):
         raise IdentityError(f"{len(nodes)} nodes but {len(present)} sets of groups: pass one set per node")
-    runs = {group: _runs(nodes, present, group.name) for group in layout.groups}
-    # Each round lowers the boundary to the best one that a single group allows; a round without a change satisfies all.
+    ranges = {group: _available_ranges(nodes, present, group.name) for group in layout.groups}
+    # Lowering the boundary for one group moves the windows of the others, so repeat until it is stable.
     while boundary > 0:
-        lowered = min(_longest_for(group, runs[group], boundary) for group in layout.groups)
+        lowered = min(_longest_for_group(group, ranges[group], boundary) for group in layout.groups)
         if lowered == boundary:
             break
         boundary = lowered
     return max(boundary, 0)
 
 
-def _covered(nodes: Sequence[Span]) -> int:
+def _covered_tokens(nodes: Sequence[Span]) -> int:
     position = 0
     for node in nodes:
         if node.start != position:
-            raise IdentityError(f"nodes leave a gap: one begins at {node.start} where {position} was due")
+            raise IdentityError(f"nodes leave a gap: one begins at {node.start}, expected {position}")
         position = node.end
     return position
 
 
-def _runs(nodes: Sequence[Span], present: Sequence[Collection[str]], group: str) -> list[tuple[int, int]]:
-    """The maximal stretches [start, end) in which the group's objects are all present."""
-    runs: list[tuple[int, int]] = []
+def _available_ranges(nodes: Sequence[Span], present: Sequence[Collection[str]], group: str) -> list[tuple[int, int]]:
+    """Return the maximal position ranges [start, end) that the group's available objects cover."""
+    ranges: list[tuple[int, int]] = []
     for node, groups in zip(nodes, present, strict=True):
         if group not in groups:
             continue
-        if runs and runs[-1][1] == node.start:
-            runs[-1] = (runs[-1][0], node.end)
+        if ranges and ranges[-1][1] == node.start:
+            ranges[-1] = (ranges[-1][0], node.end)
         else:
-            runs.append((node.start, node.end))
-    return runs
+            ranges.append((node.start, node.end))
+    return ranges
 
 
-def _longest_for(group: LayerGroup, runs: Sequence[tuple[int, int]], limit: int) -> int:
-    for start, end in reversed(runs):
+def _longest_for_group(group: LayerGroup, ranges: Sequence[tuple[int, int]], limit: int) -> int:
+    for start, end in reversed(ranges):
         boundary = min(end, limit)
         if boundary > start and group.first_needed(boundary) >= start:
             return boundary

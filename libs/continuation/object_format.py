@@ -1,19 +1,17 @@
-"""The canonical header of a chunk object: what it says of itself, and where each tensor lies.
+"""The file format of a stored KV cache object: its header, and the position of each tensor.
 
-An object is a safetensors file: u64-LE header length, JSON header padded with spaces to a multiple of 8, then the
-tensors without gaps (https://github.com/huggingface/safetensors, "Format"). Its tensors are `k.<layer>` and
-`v.<layer>` for the layers of one group (the model's layer indices), C order [tokens, kv_heads, head_dim], keys
-after the rotary embedding; and `tokens`, int32 [tokens]. The header's `__metadata__` has exactly one key, `segue`:
-the safetensors writer keeps metadata in a hash map, so that with several keys the same chunk would have other
-bytes, and another content id, in every process.
+An object is a safetensors file: a little-endian u64 header length, a JSON header padded with spaces to a multiple of 8
+bytes, and the tensors without gaps. It holds one chunk of one layer group:
 
-The header is a function of (metadata, layers) alone. So a reader needs no tolerance: it rebuilds the header and
-compares bytes, which settles names, dtypes, shapes, offsets, order, padding and duplicate keys at once.
+- `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are stored after the rotary embedding.
+- `tokens`: int32 [tokens].
 
-FROZEN: metadata is canonical JSON {end, fingerprint, group, hash, owner, parent, start, v: 1}; tensors stand in the
-order the safetensors writer gives them: float32 before int32 before the 16-bit types, then by name as text ("k.10"
-before "k.2"). The writer here is our own, because it must not copy the tensors; a test holds it to the library's
-bytes.
+`__metadata__` has the single key `segue`. The safetensors library orders multiple keys differently in each process,
+which would change the content id. The header depends only on the metadata and the layers, so a reader validates it by
+rebuilding it and comparing bytes. This module builds the header itself so that writing need not copy the tensors.
+
+Frozen: the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors follow the safetensors library's
+order: float32, int32, then 16-bit types, and within a dtype by name as text ("k.10" precedes "k.2").
 """
 
 import json
@@ -35,17 +33,26 @@ OBJECT_VERSION = 1
 METADATA_KEY = "segue"
 TOKENS_TENSOR = "tokens"
 _LENGTH_BYTES = 8
-_MAX_HEADER_BYTES = 1 << 20  # 4,000 layers; refuses a corrupt length before anything is read by it
+_MAX_HEADER_BYTES = 1 << 20  # Enough for 4,000 layers. A larger length prefix indicates corruption.
 _STORED_ORDER = ("F32", "I32", "F16", "BF16")
 _LAYER_TENSOR = re.compile(r"[kv]\.(0|[1-9][0-9]{0,5})")
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectMetadata:
-    """What an object says of itself: hex ids, group name, positions [start, end). The same for every worker and time.
+    """The identity recorded in an object's header. Ids are lowercase hex.
+
+    Attributes:
+        fingerprint: Identifies the model.
+        parent: The hash of the previous chunk, or the chain's root.
+        hash: This chunk's prefix hash.
+        owner: Identifies the tenant.
+        group: The layer group's name.
+        start: The first token position.
+        end: The position after the last token.
 
     Raises:
-        IdentityError: malformed ids, or positions that no chunk or tail has.
+        IdentityError: If an id is malformed or the range is not that of a chunk or tail.
     """
 
     fingerprint: str
@@ -66,12 +73,12 @@ class ObjectMetadata:
 
     @property
     def tokens(self) -> int:
-        """Tokens held: 256, or fewer in a tail."""
+        """The number of tokens: 256, or fewer for a tail."""
         return self.end - self.start
 
     @property
     def is_tail(self) -> bool:
-        """Held by a tail node, hence superseded once the full chunk exists."""
+        """Whether this is a partial chunk, which the full chunk supersedes once it exists."""
         return self.tokens < CHUNK_TOKENS
 
     @property
@@ -84,7 +91,7 @@ class ObjectMetadata:
 
 @dataclass(frozen=True, slots=True)
 class TensorSlot:
-    """Where a tensor lies: `offset` in bytes from the start of the file, `nbytes`; dtype as in torch ("bfloat16")."""
+    """A tensor's location. `offset` is in bytes from the start of the file, and `dtype` uses torch's names."""
 
     name: str
     dtype: str
@@ -95,7 +102,7 @@ class TensorSlot:
 
 @dataclass(frozen=True, slots=True)
 class ObjectFormat:
-    """An object without its values: the header's bytes (length prefix included), each tensor's place, total size."""
+    """An object's header bytes (with the length prefix), tensor locations and total size in bytes."""
 
     header: bytes
     slots: tuple[TensorSlot, ...]
@@ -103,13 +110,13 @@ class ObjectFormat:
 
 
 def object_format(metadata: ObjectMetadata, group: LayerGroup) -> ObjectFormat:
-    """The one format of the object with this metadata and these layers.
+    """Compute the canonical format for an object with this metadata and these layers.
 
     Raises:
-        IdentityError: metadata of another group.
+        IdentityError: If the metadata names a different group.
     """
     if metadata.group != group.name:
-        raise IdentityError(f"metadata names group {metadata.group!r}, the layers are of {group.name!r}: pass the same")
+        raise IdentityError(f"metadata is for group {metadata.group!r}, but the layers are {group.name!r}")
     shape = (metadata.tokens, group.kv_heads, group.head_dim)
     tensors: list[tuple[str, str, tuple[int, ...], int]] = [
         (TOKENS_TENSOR, "int32", (metadata.tokens,), 4 * metadata.tokens)
@@ -144,11 +151,11 @@ def _stored_dtype(dtype: str) -> str:
 
 
 def read_format(data: "Buffer") -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
-    """Metadata, group and format of a whole object, from its header alone (the values are not looked at).
+    """Parse and validate the header of a complete object, without reading the tensors.
 
     Raises:
-        TruncatedObjectError: fewer bytes than the header declares.
-        MalformedObjectError: more bytes, or anything but the canonical header.
+        TruncatedObjectError: If the object is shorter than its header declares.
+        MalformedObjectError: If it is longer, or the header is not canonical.
     """
     view = memoryview(data).cast("B")
     try:
@@ -167,10 +174,10 @@ def _read_format(view: memoryview) -> tuple[ObjectMetadata, LayerGroup, ObjectFo
 
 
 def header_size(start: "Buffer") -> int:
-    """Bytes of an object's header, its length prefix included, from the object's first 8 bytes or more.
+    """Return the header's size, including the length prefix, given at least the object's first 8 bytes.
 
     Raises:
-        MalformedObjectError: no chunk object is that long.
+        MalformedObjectError: If the declared size is implausibly large.
     """
     header_end = _LENGTH_BYTES + int.from_bytes(memoryview(start)[:_LENGTH_BYTES], "little")
     if header_end > _LENGTH_BYTES + _MAX_HEADER_BYTES:
@@ -179,14 +186,10 @@ def header_size(start: "Buffer") -> int:
 
 
 def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
-    """`read_format` of an object of `size` bytes of which only the header (`header_size` bytes) is at hand.
-
-    Raises:
-        TruncatedObjectError, MalformedObjectError: as `read_format`.
-    """
+    """Like `read_format`, but given only the header bytes and the object's total size."""
     try:
         entries = json.loads(header[_LENGTH_BYTES:].decode("ascii"))
-        metadata = _metadata(json.loads(entries["__metadata__"][METADATA_KEY]))
+        metadata = _parse_metadata(json.loads(entries["__metadata__"][METADATA_KEY]))
         layers = sorted({int(match[1]) for match in map(_LAYER_TENSOR.fullmatch, entries) if match})
         group = parse_group_name(metadata.group, tuple(layers))
         expected = object_format(metadata, group)
@@ -199,16 +202,16 @@ def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, LayerGroup, O
     if size < expected.size:
         raise TruncatedObjectError(f"object has {size} of {expected.size} bytes: fetch it again")
     if size > expected.size:
-        raise MalformedObjectError(f"object has {size} bytes where {expected.size} are declared: quarantine it")
+        raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: quarantine it")
     return metadata, group, expected
 
 
-def _metadata(values: dict[str, object]) -> ObjectMetadata:
-    """Checks types only; that nothing is missing or left over is settled by comparing with the canonical header."""
+def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:
+    """Check the version and types. The caller's comparison with the canonical header catches extra keys."""
     if values["v"] != OBJECT_VERSION:
-        raise IdentityError(f"version {values['v']!r} where this release reads {OBJECT_VERSION}")
+        raise IdentityError(f"version {values['v']!r} is unsupported; this release reads {OBJECT_VERSION}")
     text = {name: values[name] for name in ("fingerprint", "parent", "hash", "owner", "group")}
     start, end = values["start"], values["end"]
     if not all(isinstance(value, str) for value in text.values()) or type(start) is not int or type(end) is not int:
-        raise IdentityError(f"metadata has a value of another type: {values!r}")
+        raise IdentityError(f"metadata has a value of the wrong type: {values!r}")
     return ObjectMetadata(**{name: str(value) for name, value in text.items()}, start=start, end=end)

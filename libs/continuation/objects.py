@@ -1,16 +1,10 @@
-"""Chunk objects: writing one without copying its tensors, and opening one without trusting it.
+"""Encode KV cache tensors as a stored object, and open and verify one, without copying the tensors.
 
-Writing yields the parts of the file (header, then the tensors as they lie in the caller's staging memory) and the
-content id over them: the same arguments give the same bytes everywhere. Opening checks, in order of cost: the
-header is canonical and nothing is missing, the object is the one asked for, the bytes are those of the content id,
-the token ids are those of the prompt. The last is a free exactness check: it does not rest on any hash. A failed
-check raises an `ObjectError`; the bytes must not be used, and the range is recomputed.
+Opening checks the header, the object's identity, the content hash and the token ids. Comparing token ids directly
+protects against hash collisions as well. A failed check raises an `ObjectError`, and the bytes must not be used.
 
-An `ObjectView` aliases the buffer (bytes, shared memory, an mmap), so a worker uploads straight from the page
-cache. The buffer must stay unchanged and open as long as the view is used; `release` ends the view so that an mmap
-can be closed.
-
-bfloat16 has no numpy dtype: its arrays are uint16, the raw bits, here and in what `encode_object` takes.
+numpy has no bfloat16, so bfloat16 tensors are passed and returned as uint16 arrays of their raw bits.
+`object_format` describes the file layout.
 """
 
 from collections.abc import Mapping
@@ -45,15 +39,15 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 _NUMPY_DTYPES = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2", "int32": "<i4"}
-# Buffer formats a tensor may be passed in: its own, or raw bits where the holder's array library lacks the dtype.
+# Accepted buffer format codes per dtype. Integer codes carry raw bits, for array libraries that lack the dtype.
 _ACCEPTED_FORMATS = {"float32": "fBb", "float16": "eBbHh", "bfloat16": "BbHh"}
 
 
 @dataclass(frozen=True, slots=True)
 class EncodedObject:
-    """An object ready to be written: its parts in order, which alias the caller's tensors, and what it is filed under.
+    """An object that is ready to be written as the concatenation of `parts`.
 
-    The tensors must not change until the parts are written, or the bytes no longer have this content id.
+    The parts reference the caller's tensors, which must not change until the write has finished.
     """
 
     metadata: ObjectMetadata
@@ -63,11 +57,11 @@ class EncodedObject:
 
     @property
     def key(self) -> ObjectKey:
-        """Where the object belongs, in the bucket and in a chunk directory."""
+        """The object's key in every storage tier."""
         return object_key(self.metadata, self.content_id)
 
     def to_bytes(self) -> bytes:
-        """The whole file, copied."""
+        """Return a contiguous copy of the object."""
         return b"".join(self.parts)
 
 
@@ -83,32 +77,35 @@ def encode_object(
     keys: "Mapping[int, Buffer]",
     values: "Mapping[int, Buffer]",
 ) -> EncodedObject:
-    """Encodes one chunk or tail of one layer group.
+    """Encode the KV cache of one chunk or tail for one layer group.
 
     Args:
-        tokens: the ids of positions [metadata.start, metadata.end).
-        keys, values: layer index -> C-contiguous little-endian buffer of [tokens, kv_heads, head_dim] in the group's
-            dtype; raw bytes and same-width integers are accepted (bfloat16 as uint16), other shapes of equal size too.
+        metadata: The object's identity.
+        group: The layers and tensor shape.
+        tokens: The token ids at positions [metadata.start, metadata.end).
+        keys: For each layer index, a C-contiguous little-endian buffer of [tokens, kv_heads, head_dim] in the group's
+            dtype. Raw bytes of the same size are accepted, as are 16-bit integers for the 16-bit dtypes.
+        values: The value tensors, in the same form as `keys`.
 
     Raises:
-        IdentityError: layers, sizes or dtypes that do not fit the group, or tokens whose hash is not `metadata.hash`.
+        IdentityError: If the tensors do not match the group, or the tokens do not produce `metadata.hash`.
     """
-    form = object_format(metadata, group)
-    named = node_hash(metadata.parent, tokens)
-    if len(tokens) != metadata.tokens or named != metadata.hash:
+    file_format = object_format(metadata, group)
+    chunk_hash = node_hash(metadata.parent, tokens)
+    if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
         raise IdentityError(
-            f"{len(tokens)} tokens hash to {named}, metadata names {metadata.hash}: pass the node's tokens"
+            f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
         )
     if set(keys) != set(group.layers) or set(values) != set(group.layers):
         raise IdentityError(f"tensors for layers {sorted(keys)} and {sorted(values)}: {group.name} has {group.layers}")
-    parts = [memoryview(form.header)]
-    for slot in form.slots:
+    parts = [memoryview(file_format.header)]
+    for slot in file_format.slots:
         if slot.name == TOKENS_TENSOR:
             parts.append(memoryview(pack_tokens(tokens)))
         else:
             source = keys if slot.name[0] == "k" else values
             parts.append(_raw_bytes(source[int(slot.name[2:])], slot))
-    return EncodedObject(metadata, tuple(parts), form.size, content_id(*parts))
+    return EncodedObject(metadata, tuple(parts), file_format.size, content_id(*parts))
 
 
 def _raw_bytes(tensor: "Buffer", slot: TensorSlot) -> memoryview:
@@ -122,13 +119,13 @@ def _raw_bytes(tensor: "Buffer", slot: TensorSlot) -> memoryview:
             f"{slot.name} is {view.nbytes} bytes of format {view.format!r}, C-contiguous: {view.c_contiguous}; "
             f"expected {slot.nbytes} contiguous bytes of {slot.dtype} {list(slot.shape)}"
         )
-    # By numpy and not memoryview.cast, which knows native formats only.
+    # memoryview.cast would fail here, because it supports only native formats.
     return np.frombuffer(view, np.uint8).data
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectView:
-    """An object in place. `group` holds the layers found; `offset`s in the format are from the start of the buffer."""
+    """Zero-copy access to an object's tensors. The underlying buffer must stay open and unchanged until `release`."""
 
     metadata: ObjectMetadata
     group: LayerGroup
@@ -137,30 +134,30 @@ class ObjectView:
     _slots: Mapping[str, TensorSlot] = field(repr=False)
 
     def slot(self, name: str) -> TensorSlot:
-        """Place, dtype and shape of `k.<layer>`, `v.<layer>` or `tokens`; KeyError for another name."""
+        """Return the location of `k.<layer>`, `v.<layer>` or `tokens`. Other names raise `KeyError`."""
         return self._slots[name]
 
     def raw(self, name: str) -> memoryview:
-        """The tensor's bytes, not copied."""
+        """Return a view of a tensor's bytes."""
         slot = self._slots[name]
         return self.data[slot.offset : slot.offset + slot.nbytes]
 
     def array(self, name: str) -> npt.NDArray[np.generic]:
-        """The tensor as an array over the buffer, not copied: float32, float16, int32, or uint16 for bfloat16."""
+        """Return a tensor as a numpy array that shares the buffer."""
         slot = self._slots[name]
         count = int(np.prod(slot.shape))
         return np.frombuffer(self.data, _NUMPY_DTYPES[slot.dtype], count, slot.offset).reshape(slot.shape)
 
     def token_ids(self) -> npt.NDArray[np.int32]:
-        """The token ids, int32 [tokens], copied."""
+        """Return a copy of the token ids, as int32 [tokens]."""
         return self.array(TOKENS_TENSOR).astype(np.int32)
 
     def content_id(self) -> str:
-        """BLAKE3 over the whole buffer; reads every byte."""
+        """Hash the whole object with BLAKE3."""
         return content_id(self.data)
 
     def release(self) -> None:
-        """Ends the view. Arrays and slices taken from it stay valid; an mmap refuses to close while any is held."""
+        """Release the view. Arrays taken from it stay valid and keep an underlying mmap from closing."""
         self.data.release()
 
     def __enter__(self) -> "ObjectView":
@@ -173,37 +170,38 @@ class ObjectView:
 
 
 def view_object(data: "Buffer") -> ObjectView:
-    """A view whose header is canonical and whose values are unchecked: for bytes verified before, or for looking only.
+    """Open an object and validate only its header. Use this for inspection or for bytes that are already verified.
 
     Raises:
-        TruncatedObjectError, MalformedObjectError: as in `read_format`.
+        ObjectError: If the object is truncated or malformed.
     """
-    metadata, group, form = read_format(data)
-    slots = {slot.name: slot for slot in form.slots}
-    return ObjectView(metadata, group, form, memoryview(data).cast("B"), slots)
+    metadata, group, file_format = read_format(data)
+    slots = {slot.name: slot for slot in file_format.slots}
+    return ObjectView(metadata, group, file_format, memoryview(data).cast("B"), slots)
 
 
 def open_object(
     data: "Buffer", *, metadata: ObjectMetadata, group: LayerGroup, content: str, tokens: Tokens
 ) -> ObjectView:
-    """A fully verified view of the object asked for, as a restore needs it. Once per localized file is enough.
+    """Open an object and fully verify it for a restore.
 
     Args:
-        data: the whole file.
-        metadata, group: what the restore asked for.
-        content: the content id of the receipt.
-        tokens: the prompt's ids of positions [metadata.start, metadata.end).
+        data: The whole object.
+        metadata: The expected identity.
+        group: The expected layers and tensor shape.
+        content: The expected content id.
+        tokens: The prompt's token ids at positions [metadata.start, metadata.end).
 
     Raises:
-        TruncatedObjectError: bytes are missing at the end.
-        SwappedObjectError: a well-formed object of something else.
-        ContentMismatchError: any other change of any byte.
-        TokenMismatchError: the receipt's very bytes, but another prompt's.
-        MalformedObjectError: the receipt's very bytes, but its writer did not write a canonical object.
+        TruncatedObjectError: If bytes are missing at the end.
+        SwappedObjectError: If it is a valid object with a different identity.
+        ContentMismatchError: If the bytes differ in any other way.
+        TokenMismatchError: If the content id matches but the token ids differ from the prompt's.
+        MalformedObjectError: If the content id matches but the object was not written in canonical form.
     """
     view = _view_or_mismatch(data, content)
     try:
-        _check_same(view.metadata, metadata)
+        _check_metadata(view.metadata, metadata)
         if view.group != group:
             raise SwappedObjectError(
                 f"object {metadata.hash} holds layers {view.group.layers}, the model has {group.layers}: "
@@ -212,7 +210,7 @@ def open_object(
         _check_content(view, content)
         if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
             raise TokenMismatchError(
-                f"object {metadata.hash} holds other token ids than the prompt's [{metadata.start}, {metadata.end}): "
+                f"object {metadata.hash} does not match the prompt's token ids in [{metadata.start}, {metadata.end}): "
                 "quarantine it and recompute"
             )
     except BaseException:
@@ -222,62 +220,63 @@ def open_object(
 
 
 def open_by_key(data: "Buffer", key: ObjectKey) -> ObjectView:
-    """A view verified against nothing but its key, as indexing a directory or rebuilding the catalog needs it.
+    """Open an object and verify it against its key, for callers that do not have the prompt.
 
-    The tokens cannot be compared with a prompt; they must hash to the object's own name instead.
+    The stored token ids must produce the chunk hash in the key.
 
     Raises:
-        ObjectError: as `open_object`.
+        ObjectError: In the same cases as `open_object`.
     """
     view = _view_or_mismatch(data, key.content_id)
     try:
-        found = view.metadata
+        actual = view.metadata
         for name in ("fingerprint", "owner", "hash", "group"):
-            _check_equal(name, getattr(found, name), getattr(key, name))
+            _check_equal(name, getattr(actual, name), getattr(key, name))
         _check_content(view, key.content_id)
-        _check_named(view)
+        _check_chunk_hash(view)
     except BaseException:
         view.release()
         raise
     return view
 
 
-def _check_named(view: ObjectView) -> None:
+def _check_chunk_hash(view: ObjectView) -> None:
     try:
-        named = node_hash(view.metadata.parent, view.token_ids())
+        chunk_hash = node_hash(view.metadata.parent, view.token_ids())
     except IdentityError as error:
         raise TokenMismatchError(f"object {view.metadata.hash}: {error}; quarantine it and recompute") from error
-    if named != view.metadata.hash:
+    if chunk_hash != view.metadata.hash:
         raise TokenMismatchError(
-            f"object {view.metadata.hash} holds tokens that hash to {named}: quarantine it and recompute"
+            f"object {view.metadata.hash} holds tokens that hash to {chunk_hash}: quarantine it and recompute"
         )
 
 
 def _view_or_mismatch(data: "Buffer", content: str) -> ObjectView:
+    """Open a view. On a malformed header, use the content id to distinguish corruption from a faulty writer."""
     try:
         return view_object(data)
     except MalformedObjectError as error:
-        found = content_id(data)
-        if found != content:
-            raise _mismatch(found, content) from error
+        actual = content_id(data)
+        if actual != content:
+            raise _content_mismatch(actual, content) from error
         raise
 
 
 def _check_content(view: ObjectView, content: str) -> None:
-    found = view.content_id()
-    if found != content:
-        raise _mismatch(found, content)
+    actual = view.content_id()
+    if actual != content:
+        raise _content_mismatch(actual, content)
 
 
-def _mismatch(found: str, expected: str) -> ContentMismatchError:
-    return ContentMismatchError(f"object's content id is {found}, expected {expected}: quarantine it and recompute")
+def _content_mismatch(actual: str, expected: str) -> ContentMismatchError:
+    return ContentMismatchError(f"object's content id is {actual}, expected {expected}: quarantine it and recompute")
 
 
-def _check_same(found: ObjectMetadata, expected: ObjectMetadata) -> None:
+def _check_metadata(actual: ObjectMetadata, expected: ObjectMetadata) -> None:
     for name in ("fingerprint", "owner", "parent", "hash", "group", "start", "end"):
-        _check_equal(name, getattr(found, name), getattr(expected, name))
+        _check_equal(name, getattr(actual, name), getattr(expected, name))
 
 
-def _check_equal(name: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise SwappedObjectError(f"object's {name} is {found}, expected {expected}: quarantine it and recompute")
+def _check_equal(name: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise SwappedObjectError(f"object's {name} is {actual}, expected {expected}: quarantine it and recompute")

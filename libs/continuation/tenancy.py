@@ -1,12 +1,11 @@
-"""Tenant separation: one tenant's chunks can be neither named nor found by another.
+"""Tenant isolation for the prefix cache.
 
-The salt enters the root of every chain, so equal prompts of two tenants have unrelated hashes. It is a keyed hash
-of the tenant's stable id (never the API key, which rotates) under a 32-byte cluster secret, so that nobody outside
-the cluster can compute the names of a tenant's prompts. The owner is a short one-way name of the salt, and may
-stand in keys and logs.
+Every hash chain starts from the tenant's salt, so the same prompt has unrelated chunk hashes for different tenants. The
+salt is derived from the tenant id and a cluster secret, so outsiders cannot compute it and API key rotation does not
+change it. The owner id is a short one-way hash of the salt, which is safe to show in keys and logs.
 
-FROZEN: salt = BLAKE3-256 keyed with the secret over the tenant id's UTF-8 bytes, taken exactly (no case folding or
-Unicode normalisation); owner = the first 16 bytes of H("owner", salt).
+Frozen: the salt is the keyed BLAKE3-256 of the tenant id's UTF-8 bytes, without normalization. The owner id is the
+first 16 bytes of `derive("owner", salt)`.
 """
 
 from blake3 import blake3
@@ -14,16 +13,16 @@ from blake3 import blake3
 from libs.continuation.errors import IdentityError
 from libs.continuation.hashing import derive, to_raw
 
-DEFAULT_TENANT = "default"  # the only tenant of a cluster without API keys
+DEFAULT_TENANT = "default"  # The only tenant of a cluster without API keys.
 SECRET_BYTES = 32
 OWNER_BYTES = 16
 
 
 def salt(tenant: str, secret: bytes) -> str:
-    """The tenant's salt, 64 hex digits. Another secret or tenant id loses every cache of that tenant.
+    """Return a tenant's salt as 64 hex digits. Changing the secret or the tenant id invalidates the tenant's cache.
 
     Raises:
-        IdentityError: an empty tenant id, or a secret that is not 32 bytes (its value is never in the message).
+        IdentityError: If the tenant id is empty or the secret is not 32 bytes long.
     """
     if not tenant:
         raise IdentityError(f"tenant id is empty: pass a stable id, or {DEFAULT_TENANT!r} where there are no API keys")
@@ -33,5 +32,5 @@ def salt(tenant: str, secret: bytes) -> str:
 
 
 def owner(salt_hex: str) -> str:
-    """The owner under which a tenant's objects are filed, listed and purged: 32 hex digits."""
+    """Return the id, 32 hex digits, under which a tenant's objects are stored, listed and purged."""
     return derive("owner", to_raw(salt_hex, "salt"))[:OWNER_BYTES].hex()

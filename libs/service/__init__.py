@@ -1,5 +1,8 @@
-"""What every Segue service shares: settings, gRPC bootstrap, health, errors, shutdown order, logs, traces, metrics.
+"""The process scaffolding that all Segue services share.
 
-A service's `__main__` is two lines: `main(RouterSettings, build)`, with `build` an async function that registers
-servicers and background work on the `Service` it is given (see `lifecycle`).
+A service's `__main__` calls `lifecycle.main(Settings, build)`. That loads the `settings`, sets up `logs`, `metrics` and
+`telemetry`, and starts a `grpc_server`, whose `interceptors` turn `errors` into gRPC statuses.
+
+Clients use `channel` to connect and `watch` to follow a stream. `transport` holds the TLS and keepalive options that
+clients and servers must agree on.
 """

@@ -1,4 +1,4 @@
-"""Client channels, all with the same options; see `transport` for what they are and why."""
+"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from libs.service.transport import Transport
 
 
 def open_channel(target: str, transport: Transport, *, server_name: str = "") -> grpc.aio.Channel:
-    """A channel to HOST:PORT (or any gRPC target), with TLS as `transport` has it; it connects at first use.
+    """Open a channel that connects on first use and has its own TCP connection. The caller must close it.
 
-    server_name: what the server's certificate must be for, where `target` is an address that a name stood for; empty =
-    the target's own host.
+    Args:
+        target: HOST:PORT, or any other gRPC target.
+        transport: TLS and keepalive options.
+        server_name: The name to verify the server's certificate against, if `target` is an already resolved address.
 
-    Its own TCP connection, however many channels the process has. With tracing on, unary calls carry the current
-    span's context and make a client span each. Close it with `await channel.close()`. Raises TlsFileError.
+    Raises:
+        TlsFileError: If a TLS file cannot be read.
     """
     options, interceptors = transport.client_options(), telemetry.client_interceptors()
     credentials = transport.channel_credentials()

@@ -1,9 +1,7 @@
-"""Typed errors of a service and their way over gRPC.
+"""Service errors and their encoding in gRPC.
 
-A `ServiceError` carries what a caller needs to act: a status code by its meaning, a stable reason, the offending values
-and the remedy. It travels as the call's status plus a google.rpc.Status in the trailing metadata (ErrorInfo, and
-RetryInfo where a time to retry is known), which grpcurl and every gRPC library can print. A `StartError` ends a service
-that cannot start: one line for the operator, no traceback.
+A handler raises a `ServiceError`. The server sends it as the call's status, plus a standard google.rpc.Status with
+ErrorInfo and RetryInfo in the trailing metadata. The client decodes it with `read_error`.
 """
 
 from __future__ import annotations
@@ -19,13 +17,20 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 DOMAIN = "segue"
 DETAILS_KEY = "grpc-status-details-bin"
-# HTTP/2 peers commonly refuse more than 8 KiB of metadata in all.
-_MESSAGE_LIMIT = 2_000
-_VALUE_LIMIT = 500
+# HTTP/2 peers commonly reject more than 8 KiB of metadata, so long texts are truncated.
+_MAX_MESSAGE_CHARS = 2_000
+_MAX_VALUE_CHARS = 500
 
 
 class ServiceError(Exception):
-    """Base of errors a caller may see. A subclass sets `code`; its name is the reason a caller can match on."""
+    """The base class of errors that are reported to the caller. A subclass sets the gRPC `code`.
+
+    Args:
+        message: What went wrong.
+        remedy: What the caller or operator can do about it.
+        values: The offending values, by name.
+        retry_after_s: How long to wait before retrying, if known.
+    """
 
     code: ClassVar[grpc.StatusCode] = grpc.StatusCode.INTERNAL
 
@@ -45,16 +50,16 @@ class ServiceError(Exception):
 
     @property
     def reason(self) -> str:
-        """UnknownModelError → UNKNOWN_MODEL."""
-        bare = type(self).__name__.removesuffix("Error")
-        return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", bare).upper()
+        """A machine-readable label from the class name: `UnknownModelError` gives `UNKNOWN_MODEL`."""
+        name = type(self).__name__.removesuffix("Error")
+        return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", name).upper()
 
     def __str__(self) -> str:
         return f"{self.message}: {self.remedy}"
 
 
 class StartError(RuntimeError):
-    """A service cannot start. `remedy` says what to change."""
+    """A service cannot start. The error is logged as one line with its remedy, without a traceback."""
 
     def __init__(self, message: str, *, remedy: str) -> None:
         self.message, self.remedy = message, remedy
@@ -63,7 +68,7 @@ class StartError(RuntimeError):
 
 @dataclass(frozen=True)
 class ErrorDetails:
-    """What a caller reads back of a ServiceError (or of any other gRPC failure, then with an empty reason)."""
+    """A failed call as the client sees it. `reason` is empty unless the server raised a `ServiceError`."""
 
     code: grpc.StatusCode
     message: str
@@ -74,12 +79,12 @@ class ErrorDetails:
 
 
 def status_details(error: ServiceError) -> bytes:
-    """The google.rpc.Status of the error, serialized for the trailing metadata key `grpc-status-details-bin`."""
+    """Serialize an error as a google.rpc.Status, for the trailing metadata key `DETAILS_KEY`."""
     info = error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN)
-    info.metadata["remedy"] = error.remedy[:_VALUE_LIMIT]
+    info.metadata["remedy"] = error.remedy[:_MAX_VALUE_CHARS]
     for key, value in error.values.items():
-        info.metadata[key] = value[:_VALUE_LIMIT]
-    # grpcio's own readers insist that code and message equal the call's.
+        info.metadata[key] = value[:_MAX_VALUE_CHARS]
+    # grpcio-status requires this code and message to equal those of the call.
     status = status_pb2.Status(code=error.code.value[0], message=status_message(error))
     packed = any_pb2.Any()
     packed.Pack(info)
@@ -95,17 +100,18 @@ def status_details(error: ServiceError) -> bytes:
 
 
 def status_message(error: ServiceError) -> str:
-    return str(error)[:_MESSAGE_LIMIT]
+    """Return the error's text, truncated to fit in a gRPC status."""
+    return str(error)[:_MAX_MESSAGE_CHARS]
 
 
 def read_error(error: grpc.aio.AioRpcError) -> ErrorDetails:
-    """The typed content of a failed call. Never raises: a peer's malformed details count as none."""
-    plain = ErrorDetails(error.code(), error.details() or "")
+    """Decode a failed call. Missing or malformed details are ignored."""
+    fallback = ErrorDetails(error.code(), error.details() or "")
     # grpc-stubs types the metadata as one pair; it is a sequence of them.
     trailing = cast("Sequence[tuple[str, str | bytes]]", error.trailing_metadata() or ())
     raw = next((value for key, value in trailing if key == DETAILS_KEY), None)
     if not isinstance(raw, bytes):
-        return plain
+        return fallback
     info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
     retry_after_s: float | None = None
     try:
@@ -114,6 +120,8 @@ def read_error(error: grpc.aio.AioRpcError) -> ErrorDetails:
             if packed.Unpack(retry):
                 retry_after_s = retry.retry_delay.ToMilliseconds() / 1_000
     except Exception:
-        return plain
+        return fallback
     values = {key: value for key, value in info.metadata.items() if key != "remedy"}
-    return ErrorDetails(plain.code, plain.message, info.reason, info.metadata.get("remedy", ""), values, retry_after_s)
+    return ErrorDetails(
+        fallback.code, fallback.message, info.reason, info.metadata.get("remedy", ""), values, retry_after_s
+    )

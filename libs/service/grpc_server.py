@@ -1,7 +1,7 @@
-"""A grpc.aio server with everything a Segue service offers beside its own API: health, reflection, typed errors, TLS.
+"""A grpc.aio server with health checks, reflection, error translation and TLS.
 
-Health follows grpc.health.v1: the server as a whole ("") and each service by its full name, all NOT_SERVING from the
-first moment until `set_serving(True)`, and NOT_SERVING for good from `leave()` on.
+grpc.health.v1 reports the same status for the whole server ("") and for each service name. The status is NOT_SERVING
+until `set_serving(True)`, and permanently NOT_SERVING after `begin_shutdown`.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _STATUS = health_pb2.HealthCheckResponse
 
 
 class BindError(StartError):
-    """The server's address cannot be listened on."""
+    """The server cannot listen on its address."""
 
 
 class _Health(health.aio.HealthServicer):  # type: ignore[misc, name-defined, unused-ignore]
-    """As the library's, but its endless Watch streams end when the server stops: they must not use up the grace."""
+    """A health servicer that ends its Watch streams at shutdown, so that they do not use up the grace period."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,44 +70,50 @@ class _ReflectionPool:
 
 
 class GrpcServer:
-    """Add servicers, then `start`. Not reusable after `stop`."""
+    """A single-use gRPC server: call `add` for each servicer, then `start`, and finally `stop`.
+
+    Args:
+        listen: HOST:PORT. Port 0 picks a free port.
+        transport: TLS and keepalive options.
+    """
 
     def __init__(self, listen: str, transport: Transport) -> None:
-        """listen: HOST:PORT, port 0 for any free one."""
         self._listen = listen
         self._transport = transport
-        # OpenTelemetry outermost: it sees the status the error interceptor makes of an exception.
+        # Tracing is outermost, so that spans record the status that the error interceptor produces.
         self._server = grpc.aio.server(
             interceptors=[*telemetry.server_interceptors(), ErrorInterceptor()], options=transport.server_options()
         )
         self._health = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        self._names: list[str] = []
+        self._service_names: list[str] = []
         self.port = 0
         """The bound port, once started."""
 
     @property
     def target(self) -> str:
-        """HOST:PORT as bound."""
+        """The bound address as HOST:PORT."""
         return f"{self._listen.rpartition(':')[0]}:{self.port}"
 
     def add(self, servicer: Any, register: Callable[[Any, Any], None], full_name: str) -> None:
-        """register: the generated add_XServicer_to_server; full_name: such as segue.v1.Router."""
+        """Register a servicer, given its generated `add_XServicer_to_server` and a name such as segue.v1.Router."""
         register(servicer, self._server)
-        self._names.append(full_name)
+        self._service_names.append(full_name)
 
     @property
     def has_services(self) -> bool:
-        return bool(self._names)
+        return bool(self._service_names)
 
     async def start(self, listen: str | None = None) -> int:
-        """Binds (`listen` overrides the constructor's) and answers from now on, NOT_SERVING by its health.
+        """Start accepting calls and return the port. `listen` overrides the constructor's address.
 
-        Returns the port. Raises BindError, TlsFileError.
+        Raises:
+            BindError: If the address cannot be bound.
+            TlsFileError: If a TLS file cannot be read.
         """
         self._listen = listen or self._listen
         await self.set_serving(False)
-        names, pool = (*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), cast(Any, _ReflectionPool())
+        names, pool = (*self._service_names, health.SERVICE_NAME, reflection.SERVICE_NAME), cast(Any, _ReflectionPool())
         reflection.enable_server_reflection(names, self._server, pool)
         credentials = self._transport.server_credentials()
         try:
@@ -129,14 +135,15 @@ class GrpcServer:
         return self.port
 
     async def set_serving(self, serving: bool) -> None:
-        for name in ("", *self._names):
+        """Set the health status. Calls are accepted regardless of it."""
+        for name in ("", *self._service_names):
             await self._health.set(name, _STATUS.SERVING if serving else _STATUS.NOT_SERVING)
 
-    async def leave(self) -> None:
-        """NOT_SERVING for good, while running and even new requests are still served."""
+    async def begin_shutdown(self) -> None:
+        """Report NOT_SERVING permanently, while still accepting calls."""
         await self._health.enter_graceful_shutdown()
 
     async def stop(self, grace_s: float) -> None:
-        """Refuses new requests; running ones may finish within grace_s seconds, then are cancelled."""
+        """Reject new calls, and cancel those still running after `grace_s` seconds."""
         self._health.end_watches()
         await self._server.stop(grace_s)

@@ -1,8 +1,8 @@
-"""Server interceptor: no exception escapes a handler.
+"""Convert exceptions from gRPC handlers into statuses.
 
-An escaping exception would reach the caller as UNKNOWN with Python text in it, and leave the call's span without an
-error. Here a `ServiceError` becomes its own status with details, anything else INTERNAL with an id that the log line of
-the traceback carries too. Aborts and cancellation pass.
+By default, gRPC would send UNKNOWN with the exception's text. Here a `ServiceError` gets its own code and details. Any
+other exception becomes INTERNAL with a random id, which also appears in the logged traceback. Explicit aborts and
+cancellation pass through.
 """
 
 from __future__ import annotations
@@ -27,28 +27,30 @@ _Continuation = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 
 
 class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, unused-ignore]
+    """Applies the error conversion to every method of a server."""
+
     async def intercept_service(
         self, continuation: _Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> Any:
         handler = await continuation(handler_call_details)
-        if handler is None:  # no such method: grpc answers UNIMPLEMENTED
+        if handler is None:  # gRPC responds to an unknown method with UNIMPLEMENTED.
             return None
-        return wrap_handler(handler, lambda behavior: _guarded(behavior, str(handler_call_details.method)))
+        return wrap_handler(handler, lambda behavior: _with_error_handling(behavior, str(handler_call_details.method)))
 
 
 def wrap_handler(handler: Any, wrap: Callable[[_Behavior], _Behavior]) -> Any:
-    """The same handler with its behaviour wrapped, of whichever of the four kinds it is."""
+    """Return a copy of a unary or streaming RPC handler whose function is wrapped by `wrap`."""
     kind = (
         ("stream" if handler.request_streaming else "unary")
         + "_"
         + ("stream" if handler.response_streaming else "unary")
     )
-    make = getattr(grpc, f"{kind}_rpc_method_handler")
-    return make(wrap(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
+    make_handler = getattr(grpc, f"{kind}_rpc_method_handler")
+    return make_handler(wrap(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
 
 
-def _guarded(behavior: _Behavior, method: str) -> _Behavior:
-    # grpc.aio tells the two styles of streaming handler apart by inspection, so the wrapper must be of the same style.
+def _with_error_handling(behavior: _Behavior, method: str) -> _Behavior:
+    # grpc.aio inspects a handler to see whether it yields or writes its responses, so the wrapper must match.
     if inspect.isasyncgenfunction(behavior):
 
         async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -72,12 +74,12 @@ def _guarded(behavior: _Behavior, method: str) -> _Behavior:
 async def _abort(error: Exception, context: Any, method: str) -> NoReturn:
     if isinstance(error, grpc.aio.AbortError):
         raise error
-    # An operation on a call that is over: the peer is gone or the server is stopping, and nobody is left to answer.
+    # The client disconnected or the server is stopping, so no response can be sent.
     if isinstance(error, grpc.aio.InternalError) or context.cancelled():
-        log.debug("call was over before its answer", method=method, error=error)
+        log.debug("call ended before the response was sent", method=method, error=error)
         raise asyncio.CancelledError from error
-    # `context.cancelled()` lags behind the cancellation of the handler's task, so that count is looked at too; but a
-    # TaskGroup that failed may leave it raised (Python 3.11), so an answer is tried all the same.
+    # `context.cancelled()` lags behind the task's cancellation, so check the task too. On Python 3.11 a failed
+    # TaskGroup can also leave `cancelling()` above zero, so this only lowers the log level.
     task = asyncio.current_task()
     cancelling = task is not None and task.cancelling() > 0
     try:
@@ -86,10 +88,10 @@ async def _abort(error: Exception, context: Any, method: str) -> NoReturn:
             await context.abort(error.code, status_message(error), ((DETAILS_KEY, status_details(error)),))
         error_id = secrets.token_hex(8)
         telemetry.record_error(error, error_id)
-        say = log.debug if cancelling else log.error
-        say("handler failed", method=method, error_id=error_id, exc_info=error)
+        log_failure = log.debug if cancelling else log.error
+        log_failure("handler failed", method=method, error_id=error_id, exc_info=error)
         message = f"internal error, id {error_id}: its cause is in this service's log"
         await context.abort(grpc.StatusCode.INTERNAL, message)
-    except grpc.aio.InternalError as over:
-        raise asyncio.CancelledError from over
+    except grpc.aio.InternalError as closed:
+        raise asyncio.CancelledError from closed
     raise AssertionError("abort always raises")

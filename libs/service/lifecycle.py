@@ -1,27 +1,25 @@
-"""The life of a service process: start in order, serve, leave in order.
+"""Startup, readiness and graceful shutdown of a service process.
 
     async def build(settings: RouterSettings, service: Service) -> None:
-        catalog = await service.enter(CatalogClient(settings.catalog))     # closed last, in reverse order of entering
+        catalog = await service.enter(CatalogClient(settings.catalog))
         router = Router(catalog)
         service.add(RouterServicer(router), add_RouterServicer_to_server, "segue.v1.Router")
-        service.spawn(router.run(), "router loop")                         # its crash ends the service
-        service.on_drain(router.drain)                                     # async, given the seconds it may take
-        port = await service.start()                                       # bound and answering, not ready yet
+        service.spawn(router.run(), "router loop")
+        service.on_drain(router.drain)
 
     main(RouterSettings, build)
 
-When `build` returns the service is ready: health SERVING, `/readyz` 200. (`build` may take long, a model's loading say:
-probes are answered meanwhile.) SIGTERM, SIGINT or a crash of background work (`libs.supervision`) begins the end:
+Probes are served while `build` runs, and the service becomes ready when it returns. SIGTERM, SIGINT or a crash in
+background work (see `libs.supervision`) starts the shutdown:
 
-1. not ready: health NOT_SERVING, `/readyz` 503, while requests are still taken, for `shutdown_delay_s`;
-2. drain callbacks, all at once, within `shutdown_grace_s`. They must end what never ends by itself: long-lived streams;
-3. the gRPC server refuses new requests and lets running ones finish in what is left of the grace, then cancels them;
-4. background tasks are cancelled;
-5. what was entered is closed, last first; traces are flushed.
+1. The service turns unready but accepts requests for another `shutdown_delay_s`.
+2. The drain callbacks run concurrently, for up to `shutdown_grace_s`. They must close long-lived streams.
+3. The gRPC server rejects new calls, and cancels running calls when the grace period ends.
+4. Background tasks are cancelled.
+5. Resources are closed in reverse order, and traces are flushed.
 
-A second signal exits at once. A watchdog ends a process that gets stuck in any of these steps.
-Exit codes: 0 ordered end on a signal; 1 could not start, or background work crashed; 2 wrong settings;
-128 + n second signal n.
+A watchdog thread kills the process if a step hangs. The exit status is 0 after a graceful shutdown, 1 after a failed
+start or a crash, and 2 for invalid settings. A second signal exits immediately with 128 plus the signal number.
 """
 
 from __future__ import annotations
@@ -53,16 +51,16 @@ Drain = Callable[[float], Awaitable[None]]
 
 EXIT_OK, EXIT_FAILED, EXIT_SETTINGS = 0, 1, 2
 
-# After a crash running requests may wait for something that will never come, so they get little time.
+# After a crash, running requests may be waiting on the dead component, so the grace period is short.
 _CRASH_GRACE_S = 3.0
-_CLOSE_WITHIN_S = 5.0
+_CLOSE_TIMEOUT_S = 5.0
 _WATCHDOG_SLACK_S = 30.0
 
 log = get_logger(__name__)
 
 
 class Service:
-    """What a service's `build` puts its parts into. Made by `main`."""
+    """A running service, with which `build` registers its servicers, background tasks and resources."""
 
     def __init__(self, settings: ServiceSettings, tasks: asyncio.TaskGroup) -> None:
         self.settings = settings
@@ -74,69 +72,70 @@ class Service:
         self._background: set[asyncio.Task[None]] = set()
         self._drains: list[Drain] = []
         self._closers: list[tuple[str, Callable[[], Awaitable[object]]]] = []
-        self._end = asyncio.Event()
-        self._cancelled = False
-        self._why_not_ready: str | None = None
+        self._stopping = asyncio.Event()
+        self._background_cancelled = False
+        self._unready_reason: str | None = None
         self._failure: BaseException | None = None
 
     def add(self, servicer: Any, register: Callable[[Any, Any], None], full_name: str) -> None:
-        """Registers a gRPC service: generated add_XServicer_to_server and its full name, such as segue.v1.Router."""
+        """Register a servicer, given its generated `add_XServicer_to_server` and a name such as segue.v1.Router."""
         self._grpc.add(servicer, register, full_name)
 
     async def enter(self, resource: AbstractAsyncContextManager[T]) -> T:
-        """Enters an async context manager; it is left at the end, after tasks, in reverse order."""
+        """Enter a context manager now, and exit it at shutdown after the background tasks have stopped."""
         value = await resource.__aenter__()
         self.on_close(type(resource).__name__, lambda: resource.__aexit__(None, None, None))
         return value
 
     def on_close(self, name: str, close: Callable[[], Awaitable[object]]) -> None:
-        """As `enter`, for something with a close method only."""
+        """Register a cleanup function. Cleanups and entered resources run in reverse order of registration."""
         self._closers.append((name, close))
 
     def on_drain(self, drain: Drain) -> None:
-        """Called at the start of the end with the seconds left; what it does not finish is cancelled."""
+        """Register a callback that finishes in-flight work at shutdown. It receives the seconds it may take."""
         self._drains.append(drain)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Runs background work until the end. If it raises, the whole service ends with an error.
+        """Run a task until shutdown. If the task raises, the service stops with exit status 1.
 
-        Raises RuntimeError once background work has been cancelled: nothing would cancel a late one.
+        Raises:
+            RuntimeError: If shutdown has already cancelled the background tasks.
         """
-        if self._cancelled:
+        if self._background_cancelled:
             work.close()
-            raise RuntimeError(f"the service is ending: {name!r} cannot be started any more")
-        task = self._tasks.create_task(self._watched(work, name), name=name)
+            raise RuntimeError(f"cannot start {name!r}: the service is shutting down")
+        task = self._tasks.create_task(self._stop_on_crash(work, name), name=name)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
 
     async def start(self, listen: str | None = None) -> int:
-        """Binds the gRPC server (default: the setting `listen`) and answers, not ready yet; returns the port.
+        """Start the gRPC server, still unready, and return its port. `listen` overrides the setting.
 
-        Called for you after `build` if something was added and `build` did not call it. Raises BindError, TlsFileError.
+        `build` calls this only if it needs the port. Otherwise the server starts when `build` returns.
+
+        Raises:
+            StartError: If the address cannot be bound or a TLS file cannot be read.
         """
         self._started = True
         return await self._grpc.start(listen)
 
     @property
     def target(self) -> str:
-        """HOST:PORT the gRPC server is bound to, once started."""
+        """The gRPC server's address as HOST:PORT, once it has started."""
         return self._grpc.target
 
-    async def set_ready(self, why_not: str | None) -> None:
-        """None: ready. A reason: not ready for now. For services that lose and regain readiness while they run.
-
-        What was said while `build` ran holds once it has returned; said nothing, the service is ready then.
-        """
-        if self._end.is_set():
+    async def set_ready(self, unready_reason: str | None) -> None:
+        """Mark the service unready with a reason, or ready with None. A reason set during `build` persists."""
+        if self._stopping.is_set():
             return
-        self._why_not_ready = why_not
-        self.metrics.set_ready(why_not)
-        await self._grpc.set_serving(why_not is None)
+        self._unready_reason = unready_reason
+        self.metrics.set_ready(unready_reason)
+        await self._grpc.set_serving(unready_reason is None)
 
     def stop(self, reason: str, failure: BaseException | None = None) -> None:
-        """Begins the ordered end; with a failure the exit code is 1. Returns at once."""
-        if self._end.is_set():
+        """Request a graceful shutdown without waiting for it. With a `failure`, the exit status is 1."""
+        if self._stopping.is_set():
             if failure is not None and failure is not self._failure:
                 log.error("failure during shutdown", reason=reason, exc_info=failure)
             return
@@ -145,57 +144,57 @@ class Service:
             log.info("stopping", reason=reason)
         else:
             log.error("stopping on a failure", reason=reason, exc_info=failure)
-        self._end.set()
+        self._stopping.set()
 
-    async def _watched(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    async def _stop_on_crash(self, work: Coroutine[Any, Any, None], name: str) -> None:
         try:
             await work
         except Exception as error:
             self.stop(f"background task {name!r} crashed", error)
 
-    async def _life(self, build: Callable[[Service], Awaitable[None]]) -> None:
+    async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
         try:
             await self.metrics.start(self.settings.metrics_listen)
             await self._unless_stopped(build(self))
-            if not self._end.is_set():
+            if not self._stopping.is_set():
                 if self._grpc.has_services and not self._started:
                     await self.start()
-                await self.set_ready(self._why_not_ready)
+                await self.set_ready(self._unready_reason)
                 listen = {"listen": self.target} if self._started else {}
                 metrics = f"{self.settings.metrics_listen.rpartition(':')[0]}:{self.metrics.port}"
                 log.info("serving", **listen, metrics=metrics)
-                await self._end.wait()
+                await self._stopping.wait()
         except (StartError, ServiceError) as error:
             self._failure = error
-            self._end.set()
+            self._stopping.set()
             log.error(f"cannot start: {error}")
         except Exception as error:
             self.stop("start failed", error)
         finally:
-            self._end.set()
-            await self._leave()
+            self._stopping.set()
+            await self._shut_down()
 
     async def _unless_stopped(self, work: Awaitable[None]) -> None:
-        """Awaits work, but cancels it when the end begins first (a signal while starting)."""
-        working, ended = asyncio.ensure_future(work), asyncio.ensure_future(self._end.wait())
+        """Await `work`, but cancel it if shutdown is requested first."""
+        work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(self._stopping.wait())
         try:
-            await asyncio.wait({working, ended}, return_when=asyncio.FIRST_COMPLETED)
-            if working.done():
-                working.result()
+            await asyncio.wait({work_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            if work_task.done():
+                work_task.result()
         finally:
-            ended.cancel()
-            if not working.done():
-                working.cancel()
-                await asyncio.wait({working}, timeout=_CLOSE_WITHIN_S)
+            stop_task.cancel()
+            if not work_task.done():
+                work_task.cancel()
+                await asyncio.wait({work_task}, timeout=_CLOSE_TIMEOUT_S)
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         now = asyncio.get_running_loop().time
         grace, delay = self.settings.shutdown_grace_s, self.settings.shutdown_delay_s
         if self._failure is not None:
             grace, delay = min(grace, _CRASH_GRACE_S), 0.0
         _exit_after(delay + grace + _WATCHDOG_SLACK_S)
         self.metrics.set_ready("stopping")
-        await self._grpc.leave()
+        await self._grpc.begin_shutdown()
         if self._started:
             await asyncio.sleep(delay)
         deadline = now() + grace
@@ -205,15 +204,15 @@ class Service:
         await self._cancel_background()
         for name, close in reversed(self._closers):
             try:
-                async with asyncio.timeout(_CLOSE_WITHIN_S):
+                async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await close()
             except Exception as error:
-                log.error("closing failed", what=name, exc_info=error)
+                log.error("closing failed", resource=name, exc_info=error)
         await self.metrics.stop()
         await telemetry.shutdown()
 
     async def _drain(self, deadline: float) -> None:
-        async def one(drain: Drain) -> None:
+        async def run_callback(drain: Drain) -> None:
             try:
                 await drain(max(0.0, deadline - asyncio.get_running_loop().time()))
             except Exception as error:
@@ -222,25 +221,25 @@ class Service:
         try:
             async with asyncio.timeout_at(deadline), asyncio.TaskGroup() as drains:
                 for drain in self._drains:
-                    drains.create_task(one(drain))
+                    drains.create_task(run_callback(drain))
         except TimeoutError:
-            log.warning("drain cut short: shutdown_grace_s is over", grace_s=self.settings.shutdown_grace_s)
+            log.warning("drain timed out after shutdown_grace_s", grace_s=self.settings.shutdown_grace_s)
 
     async def _cancel_background(self) -> None:
-        self._cancelled = True
+        self._background_cancelled = True
         tasks = set(self._background)
         for task in tasks:
             task.cancel()
         if tasks:
-            _, stuck = await asyncio.wait(tasks, timeout=_CLOSE_WITHIN_S)
+            _, stuck = await asyncio.wait(tasks, timeout=_CLOSE_TIMEOUT_S)
             if stuck:
                 log.error("tasks ignore cancellation", tasks=", ".join(sorted(task.get_name() for task in stuck)))
 
 
 async def serve(settings: S, build: Build[S]) -> int:
-    """Runs a service on the current loop until it ends; returns the exit code. Handles SIGTERM and SIGINT."""
+    """Run a service on the current event loop, handling SIGTERM and SIGINT. Return the exit status."""
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(_log_stray)
+    loop.set_exception_handler(_log_loop_error)
     try:
         telemetry.configure(settings.service, settings.otlp_endpoint)
     except StartError as error:
@@ -251,38 +250,38 @@ async def serve(settings: S, build: Build[S]) -> int:
         signals = [signal.SIGTERM, signal.SIGINT]
         received: list[signal.Signals] = []
 
-        def on_signal(which: signal.Signals) -> None:
+        def on_signal(signum: signal.Signals) -> None:
             if received:
-                log.warning("second signal: exiting at once", signal=which.name)
-                _exit_now(128 + which)
-            received.append(which)
-            service.stop(which.name)
+                log.warning("second signal: exiting immediately", signal=signum.name)
+                _exit_now(128 + signum)
+            received.append(signum)
+            service.stop(signum.name)
 
-        async def built(made: Service) -> None:
-            await build(settings, made)
-            _settle_heap()
+        async def build_and_freeze(service: Service) -> None:
+            await build(settings, service)
+            _freeze_heap()
 
-        for which in signals:
-            loop.add_signal_handler(which, on_signal, which)
+        for signum in signals:
+            loop.add_signal_handler(signum, on_signal, signum)
         try:
             with handle_crashes(service.stop):
-                await service._life(built)
+                await service._run(build_and_freeze)
         finally:
-            for which in signals:
-                loop.remove_signal_handler(which)
+            for signum in signals:
+                loop.remove_signal_handler(signum)
     log.info("stopped")
     return EXIT_OK if service._failure is None else EXIT_FAILED
 
 
 def run(settings: S, build: Build[S]) -> int:
-    """`serve` on a loop of its own (uvloop where installed and wanted), with logs configured."""
+    """Configure logging and run a service on a new event loop. Return the exit status."""
     logs.configure(settings.service, settings.log_level, settings.log_format)
     with asyncio.Runner(loop_factory=_loop_factory(settings.uvloop)) as runner:
         return runner.run(serve(settings, build))
 
 
 def main(settings_type: type[S], build: Build[S], argv: list[str] | None = None) -> NoReturn:
-    """A service's whole `__main__`: settings from flags, environment and file; then `run`; then exit."""
+    """Load the settings, run the service and exit the process."""
     try:
         settings = load(settings_type, sys.argv[1:] if argv is None else argv, os.environ)
     except SettingsError as error:
@@ -291,16 +290,17 @@ def main(settings_type: type[S], build: Build[S], argv: list[str] | None = None)
     sys.exit(run(settings, build))
 
 
-def _settle_heap() -> None:
-    """What a start leaves lives as long as the process, and no collection need walk it again. A full one holds every
-    thread up meanwhile: 0.2 s for the 400,000 objects of torch and transformers, in the middle of a burst.
+def _freeze_heap() -> None:
+    """Exclude the objects created at startup from garbage collection.
+
+    A full collection pauses all threads, for about 0.2 s with the 400,000 objects of torch and transformers.
     """
     gc.collect()
     gc.freeze()
 
 
-def _loop_factory(wanted: bool) -> Callable[[], asyncio.AbstractEventLoop] | None:
-    if wanted:
+def _loop_factory(use_uvloop: bool) -> Callable[[], asyncio.AbstractEventLoop] | None:
+    if use_uvloop:
         try:
             import uvloop
         except ImportError:
@@ -310,18 +310,18 @@ def _loop_factory(wanted: bool) -> Callable[[], asyncio.AbstractEventLoop] | Non
     return None
 
 
-def _log_stray(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    log.error("error outside any task", what=context.get("message", ""), exc_info=context.get("exception"))
+def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    log.error("unhandled event loop error", detail=context.get("message", ""), exc_info=context.get("exception"))
 
 
 def _exit_after(seconds: float) -> None:
-    """A step that blocks the loop cannot be timed out on the loop: a thread ends the process."""
+    """Start the watchdog. It is a thread because a blocked event loop cannot run its own timeouts."""
 
-    def give_up() -> None:
+    def force_exit() -> None:
         sys.stderr.write(f"shutdown is stuck after {seconds:g} s: exiting\n")
         _exit_now(EXIT_FAILED)
 
-    watchdog = threading.Timer(seconds, give_up)
+    watchdog = threading.Timer(seconds, force_exit)
     watchdog.daemon = True
     watchdog.start()
 

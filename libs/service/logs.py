@@ -1,8 +1,9 @@
-"""Structured logs on stderr: one event a line, JSON or for people, with the current trace and span id.
+"""Structured logging to stderr, as JSON lines or readable text, with the current trace and span ids.
 
-`log.info("worker lost", worker=name, epoch=7)`: the event is a constant sentence, what varies goes into fields. A log
-is read by more people than may read its users' chats: fields that could hold a tenant, a credential, prompt or token
-text are withheld by name, and bearer credentials are cut out of every text.
+Keep the message constant and pass variable data as fields: `log.info("worker lost", worker=name, epoch=7)`.
+
+Logs must not reveal user data. Fields whose names indicate a tenant, credential, prompt or tokens are redacted, and
+bearer tokens and API keys are removed from all text.
 """
 
 from __future__ import annotations
@@ -18,34 +19,11 @@ from typing import Literal, TextIO
 
 from opentelemetry import trace
 
-WITHHELD = frozenset(
-    {
-        *(
-            "tenant",
-            "user",
-            "authorization",
-            "api_key",
-            "access_key",
-            "secret",
-            "secret_key",
-            "password",
-            "credentials",
-        ),
-        *(
-            "token",
-            "tokens",
-            "token_id",
-            "token_ids",
-            "prompt",
-            "prompts",
-            "text",
-            "message_text",
-            "content",
-            "messages",
-        ),
-        "completion",
-    }
-)
+_IDENTITY_FIELDS = {"tenant", "user"}
+_SECRET_FIELDS = {"authorization", "api_key", "access_key", "secret", "secret_key", "password", "credentials"}
+_TOKEN_FIELDS = {"token", "tokens", "token_id", "token_ids"}
+_TEXT_FIELDS = {"prompt", "prompts", "text", "message_text", "content", "messages", "completion"}
+_REDACTED_FIELDS = _IDENTITY_FIELDS | _SECRET_FIELDS | _TOKEN_FIELDS | _TEXT_FIELDS
 _CREDENTIAL = re.compile(r"(?i)\b(bearer\s+|sk-)[\w.~+/=-]{6,}")
 _RESERVED = frozenset({"time", "level", "logger", "event", "trace_id", "span_id", "exception"})
 
@@ -53,7 +31,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARN
 
 
 class Logger:
-    """Thin face of a standard logger that takes fields as keywords."""
+    """A wrapper around `logging.Logger` that takes structured fields as keyword arguments."""
 
     def __init__(self, inner: logging.Logger) -> None:
         self._inner = inner
@@ -80,73 +58,73 @@ def get_logger(name: str) -> Logger:
 
 
 def configure(service: str, level: str, style: Literal["json", "console"], stream: TextIO | None = None) -> None:
-    """Sends every logger of the process, other libraries' too, to `stream` (default: stderr). May be called again."""
+    """Send all log records, including those of other libraries, to `stream` or stderr. Replaces existing handlers."""
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(_Json(service) if style == "json" else _Console())
+    handler.setFormatter(_JsonFormatter(service) if style == "json" else _ConsoleFormatter())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(_LEVELS[level])
-    # Its exporter warns once per failed batch; one collector that is away is not the service's trouble.
+    # The exporter warns for every failed batch, which would flood the log while the collector is down.
     logging.getLogger("opentelemetry.exporter").setLevel(logging.ERROR)
 
 
-def _fields(record: logging.LogRecord) -> dict[str, object]:
-    given: Mapping[str, object] = getattr(record, "segue_fields", {})
+def _redacted_fields(record: logging.LogRecord) -> dict[str, object]:
+    fields: Mapping[str, object] = getattr(record, "segue_fields", {})
     return {
-        (f"{key}_" if key in _RESERVED else key): "[withheld]" if key.lower() in WITHHELD else _plain(value)
-        for key, value in given.items()
+        (f"{key}_" if key in _RESERVED else key): "[withheld]" if key.lower() in _REDACTED_FIELDS else _to_scalar(value)
+        for key, value in fields.items()
     }
 
 
-def _plain(value: object) -> object:
-    return value if value is None or isinstance(value, bool | int | float) else _clean(str(value))
+def _to_scalar(value: object) -> object:
+    return value if value is None or isinstance(value, bool | int | float) else _redact(str(value))
 
 
-def _clean(text: str) -> str:
+def _redact(text: str) -> str:
     return _CREDENTIAL.sub(lambda match: f"{match[1]}[withheld]", text)
 
 
-def _ids() -> dict[str, object]:
+def _trace_ids() -> dict[str, object]:
     context = trace.get_current_span().get_span_context()
     if not context.is_valid:
         return {}
     return {"trace_id": trace.format_trace_id(context.trace_id), "span_id": trace.format_span_id(context.span_id)}
 
 
-def _exception(record: logging.LogRecord) -> str | None:
+def _format_exception(record: logging.LogRecord) -> str | None:
     if not record.exc_info or record.exc_info[1] is None:
         return None
-    return _clean("".join(traceback.format_exception(record.exc_info[1])).rstrip())
+    return _redact("".join(traceback.format_exception(record.exc_info[1])).rstrip())
 
 
-class _Json(logging.Formatter):
+class _JsonFormatter(logging.Formatter):
     def __init__(self, service: str) -> None:
         super().__init__()
         self._service = service
 
     def format(self, record: logging.LogRecord) -> str:
-        when = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="milliseconds")
+        timestamp = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="milliseconds")
         line: dict[str, object] = {
-            "time": when.replace("+00:00", "Z"),
+            "time": timestamp.replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "service": self._service,
             "logger": record.name,
-            "event": _clean(record.getMessage()),
-            **_ids(),
-            **_fields(record),
+            "event": _redact(record.getMessage()),
+            **_trace_ids(),
+            **_redacted_fields(record),
         }
-        if (error := _exception(record)) is not None:
+        if (error := _format_exception(record)) is not None:
             line["exception"] = error
         return json.dumps(line, ensure_ascii=False)
 
 
-class _Console(logging.Formatter):
+class _ConsoleFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        when = datetime.datetime.fromtimestamp(record.created).astimezone().strftime("%H:%M:%S.%f")[:-3]
-        pairs = {**_fields(record), **_ids()}
-        shown = "".join(
-            f" {key}={json.dumps(v, ensure_ascii=False) if isinstance(v, str) and ' ' in v else v}"
-            for key, v in pairs.items()
+        timestamp = datetime.datetime.fromtimestamp(record.created).astimezone().strftime("%H:%M:%S.%f")[:-3]
+        pairs = {**_redacted_fields(record), **_trace_ids()}
+        suffix = "".join(
+            f" {key}={json.dumps(value, ensure_ascii=False) if isinstance(value, str) and ' ' in value else value}"
+            for key, value in pairs.items()
         )
-        line = f"{when} {record.levelname.lower():<7} {_clean(record.getMessage())}{shown}"
-        return f"{line}\n{error}" if (error := _exception(record)) is not None else line
+        line = f"{timestamp} {record.levelname.lower():<7} {_redact(record.getMessage())}{suffix}"
+        return f"{line}\n{error}" if (error := _format_exception(record)) is not None else line

@@ -267,6 +267,8 @@ def describe_default(field: FieldInfo) -> str:
     default = field.get_default(call_default_factory=True, validated_data={})
     if isinstance(default, ByteSize):
         default = default.human_readable()
+    elif isinstance(default, bool):
+        default = str(default).lower()
     elif isinstance(default, tuple | list):
         default = ",".join(map(str, default))
     return "default: none" if default is None or not str(default) else f"default: {default}"

@@ -1,12 +1,11 @@
-"""Traces over OTLP: on by one setting (the collector's endpoint), otherwise nothing is recorded, sent or slowed.
+"""OpenTelemetry tracing, exported over OTLP if a collector is configured.
 
-A request's phases begin and end in different tasks, threads and processes, and travel inside frames of one long
-stream, so besides the usual `span` block there are `begin`/`finish` for a span held as a value, `record` for a phase
-whose times were measured elsewhere, and `inject`/`extract`, which carry a context as W3C traceparent and
-tracestate strings. With tracing off, a context that came in still goes out: a hop without a collector cuts no trace.
+There are three ways to create a span: `span` wraps a block, `begin` and `finish` serve a phase that crosses tasks, and
+`record` adds a phase that was timed elsewhere.
 
-gRPC instrumentation covers unary calls alone: a stream here lives as long as its connection, and a span per stream (or
-per message) says nothing. OpenTelemetry leaves a cancelled span looking successful; `span` and `finish` mark it.
+Only unary gRPC calls are instrumented, because Segue's streams are long-lived and carry many requests. Those requests
+pass their context in message fields, through `inject` and `extract`. A service with tracing disabled still forwards
+the context, so it does not break the trace.
 """
 
 from __future__ import annotations
@@ -32,37 +31,43 @@ if TYPE_CHECKING:
 Attributes = Mapping[str, str | bool | int | float]
 
 _PROPAGATOR = TraceContextTextMapPropagator()
-_EXPORT_EVERY_MS = 1_000
+_EXPORT_INTERVAL_MS = 1_000
 _EXPORT_TIMEOUT_S = 3.0
 
 
 class TraceHeaders(NamedTuple):
-    """W3C trace context as it travels in a message; both empty outside any trace."""
+    """A W3C trace context as message fields. Both are empty outside a trace."""
 
     traceparent: str = ""
     tracestate: str = ""
 
 
 class _State:
-    """The process's one tracer; OpenTelemetry's global provider can be set once only, which ties tests together."""
+    """The process's tracer. OpenTelemetry's global provider is not used, because tests could not reset it."""
 
     provider: TracerProvider | None = None
     tracer: Tracer = NoOpTracer()
 
 
 def configure(service: str, endpoint: str | None, *, instance: str | None = None) -> bool:
-    """Starts sending traces to `endpoint` (http://HOST:PORT, https://HOST:PORT); with None, stays off.
+    """Enable tracing if `endpoint` is set, and return whether it is enabled.
 
-    `instance` tells replicas apart (default: the host's name). Returns whether tracing is on. Raises StartError.
+    Args:
+        service: The service's name, such as "router".
+        endpoint: The collector, as http://HOST:PORT or https://HOST:PORT.
+        instance: Identifies this replica. The default is the host name.
+
+    Raises:
+        StartError: If the endpoint is malformed.
     """
     if not endpoint:
         return False
-    scheme, separator, rest = endpoint.partition("://")
+    scheme, separator, address = endpoint.partition("://")
     if not separator:
-        scheme, rest = "http", endpoint
-    if scheme not in ("http", "https") or not rest.rpartition(":")[2].rstrip("/").isdigit():
+        scheme, address = "http", endpoint
+    if scheme not in ("http", "https") or not address.rpartition(":")[2].rstrip("/").isdigit():
         raise StartError(f"otlp_endpoint is {endpoint!r}", remedy="give http://HOST:PORT or https://HOST:PORT")
-    # Imported here: a service without tracing loads none of the SDK.
+    # Import lazily, so that a service without tracing does not load the SDK.
     from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import TracerProvider
@@ -75,30 +80,30 @@ def configure(service: str, endpoint: str | None, *, instance: str | None = None
             "service.instance.id": instance or platform.node(),
         }
     )
-    exporter = OTLPSpanExporter(endpoint=f"{scheme}://{rest}", insecure=scheme == "http", timeout=_EXPORT_TIMEOUT_S)
+    exporter = OTLPSpanExporter(endpoint=f"{scheme}://{address}", insecure=scheme == "http", timeout=_EXPORT_TIMEOUT_S)
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_EVERY_MS))
+    provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_INTERVAL_MS))
     _State.provider, _State.tracer = provider, provider.get_tracer("segue")
     return True
 
 
-async def shutdown(within: float = 5.0) -> None:
-    """Sends what is left, for at most `within` seconds, and switches tracing off."""
+async def shutdown(timeout_s: float = 5.0) -> None:
+    """Disable tracing and wait up to `timeout_s` for buffered spans to be exported."""
     provider, _State.provider, _State.tracer = _State.provider, None, NoOpTracer()
     if provider is None:
         return
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop, flushed = asyncio.get_running_loop(), asyncio.Event()
 
     def flush() -> None:
-        provider.force_flush(int(within * 1_000))
+        provider.force_flush(int(timeout_s * 1_000))
         provider.shutdown()
-        with suppress(RuntimeError):  # the loop is gone: nobody waits any more
-            loop.call_soon_threadsafe(ended.set)
+        with suppress(RuntimeError):  # The loop may have closed after the timeout.
+            loop.call_soon_threadsafe(flushed.set)
 
-    # Not to_thread: the loop's end waits for its executor's threads, and with them for an absent collector.
+    # With asyncio.to_thread, closing the loop would wait for an unreachable collector.
     threading.Thread(target=flush, name="trace flush", daemon=True).start()
     with suppress(TimeoutError):
-        await asyncio.wait_for(ended.wait(), within)
+        await asyncio.wait_for(flushed.wait(), timeout_s)
 
 
 @contextmanager
@@ -110,19 +115,19 @@ def span(
     links: Sequence[Span] = (),
     kind: SpanKind = SpanKind.INTERNAL,
 ) -> Iterator[Span]:
-    """A span around a block, current within it; an exception or cancellation marks it and goes on.
+    """Run a block in a new current span. An exception or cancellation marks the span as failed and propagates.
 
-    Not for the body of an async generator: it may be closed in another context. Use `begin` there.
+    In an async generator, use `begin` instead, because the generator may be closed from another context.
     """
-    made = begin(name, attributes, parent=parent, links=links, kind=kind)
+    current = begin(name, attributes, parent=parent, links=links, kind=kind)
     try:
-        with trace.use_span(made, end_on_exit=False, record_exception=False, set_status_on_exception=False):
-            yield made
+        with trace.use_span(current, end_on_exit=False, record_exception=False, set_status_on_exception=False):
+            yield current
     except BaseException as error:
-        finish(made, error)
+        finish(current, error)
         raise
     else:
-        finish(made)
+        finish(current)
 
 
 def begin(
@@ -134,57 +139,58 @@ def begin(
     kind: SpanKind = SpanKind.INTERNAL,
     started_ns: int | None = None,
 ) -> Span:
-    """A span held as a value; end it with `finish`. Without `parent`, a child of the current span."""
+    """Start a span without making it current. End it with `finish`. The default parent is the current span."""
     return _State.tracer.start_span(
         name, parent, kind, dict(attributes or {}), [Link(linked.get_span_context()) for linked in links], started_ns
     )
 
 
-def finish(made: Span, error: BaseException | None = None, *, ended_ns: int | None = None) -> None:
+def finish(span: Span, error: BaseException | None = None, *, ended_ns: int | None = None) -> None:
+    """End a span. Any error marks it as failed, including cancellation, which OpenTelemetry would ignore."""
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
-        made.set_attribute("segue.cancelled", True)
-        made.set_status(Status(StatusCode.ERROR, "cancelled"))
+        span.set_attribute("segue.cancelled", True)
+        span.set_status(Status(StatusCode.ERROR, "cancelled"))
     elif error is not None:
-        made.record_exception(error)
-        made.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
-    made.end(ended_ns)
+        span.record_exception(error)
+        span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
+    span.end(ended_ns)
 
 
 def record(
     name: str, started_ns: int, ended_ns: int, attributes: Attributes | None = None, *, parent: Context | None = None
 ) -> None:
-    """A phase that is over, measured elsewhere (a device thread, say). Times in ns since the Unix epoch."""
+    """Add a completed span that was timed elsewhere, such as on the device thread. Times are Unix nanoseconds."""
     begin(name, attributes, parent=parent, started_ns=started_ns).end(ended_ns)
 
 
 def record_error(error: BaseException, error_id: str) -> None:
-    """Notes an exception on the current span, with the id its caller was given."""
+    """Attach an exception to the current span, with the error id that the client received."""
     current = trace.get_current_span()
     current.set_attribute("segue.error_id", error_id)
     current.record_exception(error)
 
 
-def context_of(made: Span) -> Context:
-    """The span as a parent for others."""
-    return trace.set_span_in_context(made, Context())
+def context_of(span: Span) -> Context:
+    """Return a context in which `span` is the parent of new spans."""
+    return trace.set_span_in_context(span, Context())
 
 
 def inject(context: Context | None = None) -> TraceHeaders:
-    """The context (default: the current one) as strings for a message."""
+    """Serialize a context, by default the current one, for a message."""
     carrier: dict[str, str] = {}
     _PROPAGATOR.inject(carrier, context)
     return TraceHeaders(carrier.get("traceparent", ""), carrier.get("tracestate", ""))
 
 
 def extract(traceparent: str, tracestate: str = "") -> Context:
-    """The context a message carried; an empty one (a new trace) if it carried none or a malformed one."""
+    """Parse a message's trace context. A missing or malformed one starts a new trace."""
     if not traceparent:
         return Context()
     return _PROPAGATOR.extract({"traceparent": traceparent, "tracestate": tracestate}, Context())
 
 
 def client_interceptors() -> list[Any]:
-    """For a channel: client spans of unary calls. Empty with tracing off."""
+    """Return the channel interceptors that trace unary calls, or none if tracing is disabled."""
     if _State.provider is None:
         return []
     from opentelemetry.instrumentation.grpc import aio_client_interceptors
@@ -194,7 +200,7 @@ def client_interceptors() -> list[Any]:
 
 
 def server_interceptors() -> list[Any]:
-    """For a server: server spans of unary calls, health checks and reflection excepted. Empty with tracing off."""
+    """Return the server interceptors that trace unary calls, or none if tracing is disabled."""
     if _State.provider is None:
         return []
     from opentelemetry.instrumentation.grpc import aio_server_interceptor
@@ -204,6 +210,8 @@ def server_interceptors() -> list[Any]:
 
 
 class _UnaryOnly(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, unused-ignore]
+    """Applies another interceptor to unary calls only, excluding health checks and reflection."""
+
     def __init__(self, inner: Any) -> None:
         self._inner = inner
 
@@ -215,7 +223,7 @@ class _UnaryOnly(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, un
         if handler is None or handler.request_streaming or handler.response_streaming or method.startswith("/grpc."):
             return handler
 
-        async def found(_details: Any) -> Any:
+        async def resolved_handler(_details: Any) -> Any:
             return handler
 
-        return await self._inner.intercept_service(found, handler_call_details)
+        return await self._inner.intercept_service(resolved_handler, handler_call_details)

@@ -1,9 +1,8 @@
-"""What both ends of a gRPC connection must agree on: TLS, keepalive, message sizes.
+"""The gRPC options that clients and servers must agree on: TLS, keepalive and message size.
 
-A client that pings more often than its server allows is sent away with GOAWAY too_many_pings after three strikes, and
-with it every stream of the connection. So client and server options come from one `Transport`: the server allows pings
-at half the interval clients use. Every service of a cluster is given the same `keepalive_s`; half leaves room for one
-that is being changed.
+A server closes the connection (GOAWAY too_many_pings) if a client pings more often than it allows. Both sides therefore
+derive their options from one `Transport`. Servers allow twice the configured ping rate, which leaves room for changing
+`keepalive_s` in a rolling update.
 """
 
 from __future__ import annotations
@@ -28,8 +27,15 @@ class TlsFileError(StartError):
 
 @dataclass(frozen=True)
 class Transport:
-    """keepalive_s: seconds between pings on a silent connection, at least 1 (gRPC pings no faster, whatever it is
-    told); max_message_bytes: either direction."""
+    """Connection options for gRPC clients and servers.
+
+    Attributes:
+        keepalive_s: Seconds between pings on an idle connection. gRPC's minimum is 1.
+        max_message_bytes: Maximum message size in either direction.
+        cert_file: This service's PEM certificate chain. Setting it enables TLS.
+        key_file: The certificate's private key.
+        ca_file: CA certificates for verifying the other side. Setting it enables mutual TLS.
+    """
 
     keepalive_s: float = 20.0
     max_message_bytes: int = 64 << 20
@@ -53,28 +59,28 @@ class Transport:
 
     @property
     def mutual(self) -> bool:
-        """Whether both ends show a certificate."""
+        """Whether clients must present a certificate too."""
         return self.secure and self.ca_file is not None
 
     @property
     def _keepalive_ms(self) -> int:
         return int(self.keepalive_s * 1_000)
 
-    def _both_ends(self) -> Options:
+    def _common_options(self) -> Options:
         return [
             ("grpc.max_receive_message_length", self.max_message_bytes),
             ("grpc.max_send_message_length", self.max_message_bytes),
             ("grpc.keepalive_time_ms", self._keepalive_ms),
             ("grpc.keepalive_timeout_ms", min(_KEEPALIVE_TIMEOUT_MS, self._keepalive_ms * 2)),
             ("grpc.keepalive_permit_without_calls", 1),
-            # Pings between data frames are how a half-open connection under a long silent stream is noticed.
+            # Keep pinging on idle streams, to detect half-open connections.
             ("grpc.http2.max_pings_without_data", 0),
         ]
 
     def server_options(self) -> Options:
         return [
-            *self._both_ends(),
-            # The core's name for the least interval between *received* pings (its MIN_RECV_PING_INTERVAL argument).
+            *self._common_options(),
+            # Despite its name, this is the minimum interval between received pings.
             ("grpc.http2.min_ping_interval_without_data_ms", self._keepalive_ms // 2),
             # With port sharing a second server would bind the same port and get half of the first one's connections.
             ("grpc.so_reuseport", 0),
@@ -82,38 +88,38 @@ class Transport:
 
     def client_options(self) -> Options:
         return [
-            *self._both_ends(),
-            # Otherwise all channels of a process to one target share one TCP connection, and its fate.
+            *self._common_options(),
+            # Otherwise all channels to one target would share a TCP connection and fail together.
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.initial_reconnect_backoff_ms", 100),
-            # Despite its name also the time a connection attempt is given; 100 ms would not survive one lost SYN.
+            # This is also the connect timeout, and 100 ms would not survive one lost SYN.
             ("grpc.min_reconnect_backoff_ms", 1_000),
             ("grpc.max_reconnect_backoff_ms", 1_000),
             # A restarted pod has a new address; the default looks names up only every 30 s.
             ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-            # Retries belong to callers, who know what may be repeated.
+            # Only the caller knows whether a call is safe to retry.
             ("grpc.enable_retries", 0),
         ]
 
     def server_credentials(self) -> grpc.ServerCredentials | None:
-        """None without TLS. With a CA, clients must show a certificate it signed. Raises TlsFileError."""
+        """Load the server's credentials, or return None without TLS. May raise `TlsFileError`."""
         if self.cert_file is None or self.key_file is None:
             return None
-        ca = _read(self.ca_file) if self.ca_file else None
-        pair = (_read(self.key_file), _read(self.cert_file))
+        ca = _read_pem(self.ca_file) if self.ca_file else None
+        pair = (_read_pem(self.key_file), _read_pem(self.cert_file))
         return grpc.ssl_server_credentials([pair], root_certificates=ca, require_client_auth=ca is not None)
 
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
-        """None without TLS. Raises TlsFileError."""
+        """Load the client's credentials, or return None without TLS. May raise `TlsFileError`."""
         if self.cert_file is None or self.key_file is None:
             return None
-        ca = _read(self.ca_file) if self.ca_file else None
+        ca = _read_pem(self.ca_file) if self.ca_file else None
         return grpc.ssl_channel_credentials(
-            ca, private_key=_read(self.key_file), certificate_chain=_read(self.cert_file)
+            ca, private_key=_read_pem(self.key_file), certificate_chain=_read_pem(self.cert_file)
         )
 
 
-def _read(path: Path) -> bytes:
+def _read_pem(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:

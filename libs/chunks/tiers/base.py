@@ -1,12 +1,12 @@
-"""The interface every chunk tier has, and the values that cross it.
+"""The interface of a storage tier for KV cache chunks.
 
-A `Source` can be read; a `Tier` can be written too (a peer is a source alone: what lies there is its own business).
+A `Source` can be read, and a `Tier` can also be written. Every implementation guarantees the following, which
+tests/libs/chunks/tiers/test_conformance.py checks:
 
-Contract (tests/libs/chunks/conformance.py holds each tier to it). `get` returns the bytes as they lie there, unchecked,
-and raises MissingObjectError where there are none; reading while the same key is being written finds nothing or the
-whole. `put` makes the whole object visible at once, durable when it returns, and leaves an existing one alone
-(`created` False): keys end in the content id, so two writers of one key mean the same bytes. Every call ends within
-`within` seconds, give or take one stalled system call, with one of the typed errors. All of it is thread-safe.
+- Methods are blocking and thread-safe.
+- A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
+- Writes are atomic: a concurrent read sees the whole object or none of it.
+- Reads return unchecked bytes. Use `libs.chunks.verification.open_verified` to get bytes that are safe to use.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from libs.continuation.object_format import ObjectMetadata, object_format
 from libs.continuation.objects import object_key
 
 Parts = Sequence[memoryview]
-"""The bytes of an object in order; each part C-contiguous."""
+"""An object's bytes as consecutive C-contiguous buffers, so that writing needs no concatenation."""
 
 
 class TierKind(enum.Enum):
-    """Which medium; the worker translates into the protocol's Tier."""
+    """The storage medium of a tier."""
 
     RAM = "ram"
     SSD = "ssd"
@@ -41,7 +41,13 @@ class TierKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """What lies under a key. `etag` as the store answered, empty elsewhere; `created`: this call wrote it."""
+    """The result of `stat` or `put`.
+
+    Attributes:
+        size: Size in bytes.
+        etag: The S3 ETag, or empty in other tiers.
+        created: Whether this call wrote the object.
+    """
 
     size: int
     etag: str = ""
@@ -50,7 +56,14 @@ class StoredObject:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedObject:
-    """The object a restore asks for: its name, its shape, its content id, and the prompt's own tokens."""
+    """The object that a restore needs, against which the fetched bytes are verified.
+
+    Attributes:
+        metadata: The chunk's identity and token range.
+        group: The layers and tensor shape.
+        content: The content id, a BLAKE3 hash of the whole object.
+        tokens: The prompt's token ids for the chunk's range.
+    """
 
     metadata: ObjectMetadata
     group: LayerGroup
@@ -63,67 +76,71 @@ class ExpectedObject:
 
     @property
     def size(self) -> int:
-        """Bytes of the whole file: a function of metadata and layers alone."""
+        """The object's size in bytes, including its header."""
         return object_format(self.metadata, self.group).size
 
 
 class Transfer(threading.Event):
-    """One read under way, seen from outside. Set: nobody wants the bytes any more, the read ends with AbortedError.
+    """A handle for cancelling a read and following its progress from another thread.
 
-    `moved`: bytes that have come, also of a read that failed or was ended.
+    Setting the event makes the read raise `AbortedError`. `received_bytes` stays valid after a failure or cancellation.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.received_bytes = 0
-        self._hooks: list[Callable[[], object]] = []
-        self._guard = threading.Lock()
+        self._callbacks: list[Callable[[], object]] = []
+        self._lock = threading.Lock()
 
     def add_received(self, count: int) -> None:
-        """So many bytes more."""
-        with self._guard:
+        """Record that `count` more bytes have arrived."""
+        with self._lock:
             self.received_bytes += count
 
     def set(self) -> None:
-        """Ends the read. Idempotent."""
+        """Cancel the read. Idempotent."""
         super().set()
-        with self._guard:
-            hooks = list(self._hooks)
-        for hook in hooks:
-            hook()
+        with self._lock:
+            callbacks = list(self._callbacks)
+        for callback in callbacks:
+            callback()
 
     @contextmanager
-    def ending(self, hook: Callable[[], object]) -> Iterator[None]:
-        """Within the block, `hook` is called (from any thread, perhaps more than once) when the read is to end."""
-        with self._guard:
-            self._hooks.append(hook)
+    def on_cancel(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Run `callback` if the read is cancelled before or during the block. It may run repeatedly, on any thread."""
+        with self._lock:
+            self._callbacks.append(callback)
         try:
             if self.is_set():
-                hook()
+                callback()
             yield
         finally:
-            with self._guard:
-                self._hooks.remove(hook)
+            with self._lock:
+                self._callbacks.remove(callback)
 
 
 class ObjectBuffer(Protocol):
-    """Bytes in place. They neither move nor change before `release`, which is idempotent."""
+    """An object's bytes, which stay valid and unchanged until `release`, even if the object is removed."""
 
     @property
     def data(self) -> memoryview: ...
 
     @property
     def verified(self) -> bool:
-        """These very bytes were found good before in this process."""
+        """Whether these bytes already passed verification in this process."""
         ...
 
-    def mark_verified(self) -> None: ...
+    def mark_verified(self) -> None:
+        """Record that the bytes passed verification."""
+        ...
 
-    def release(self) -> None: ...
+    def release(self) -> None:
+        """Allow the tier to evict the bytes. Idempotent."""
+        ...
 
 
 class OwnedBuffer:
-    """Bytes in this process's memory alone."""
+    """An `ObjectBuffer` for downloaded bytes, which belong to the reader alone."""
 
     def __init__(self, data: memoryview) -> None:
         self.data = data
@@ -133,49 +150,65 @@ class OwnedBuffer:
         self.verified = True
 
     def release(self) -> None:
-        """Memory goes when the last view of it goes."""
+        """Do nothing: the memory is freed with its last reference."""
 
 
 class Source(Protocol):
-    """What can be read. See the module."""
+    """A place from which objects can be read."""
 
     @property
     def kind(self) -> TierKind: ...
 
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """The object's bytes; `size` is what the caller expects. `abort`: see Transfer."""
+        """Return an object's bytes. The caller must release the buffer.
+
+        Args:
+            key: The object to read.
+            size: Expected size in bytes. Remote tiers allocate and enforce it, and local tiers ignore it.
+            timeout_s: Time limit for the whole call.
+            abort: Lets another thread cancel the read.
+
+        Raises:
+            MissingObjectError: If the tier does not have the object.
+        """
         ...
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """None: not there."""
+        """Describe an object, or return None if the tier does not have it."""
         ...
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """The bytes under `key` are damaged: counted, and moved aside where the tier can."""
+        """Report that an object failed verification. Local tiers stop serving it, and remote tiers only count it."""
         ...
 
     @property
     def meter(self) -> CostMeter:
-        """What reading costs; `open_verified` feeds it."""
+        """The tier's read cost estimate, which `open_verified` updates."""
         ...
 
     def close(self) -> None:
-        """Idempotent; later calls raise TierClosedError."""
+        """Release the tier's resources. Idempotent. Later reads and writes raise `TierClosedError`."""
         ...
 
 
 class Tier(Source, Protocol):
-    """What can be written too. See the module."""
+    """A `Source` that can also be written."""
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Makes the object durable (as far as the medium goes) unless it is there. TierFullError without room."""
+        """Store an object, and return once it is as durable as the medium allows.
+
+        An existing object is kept. Keys contain the content hash, so it has the same bytes.
+
+        Raises:
+            TierFullError: If eviction cannot make room.
+        """
         ...
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """Idempotent. ObjectBuffer bytes stay valid."""
+        """Delete an object if it exists. Buffers that readers hold stay valid."""
         ...
 
 
 def size_of(parts: Parts) -> int:
-    """Bytes of all parts."""
+    """Return the total size of the parts in bytes."""
     return sum(part.nbytes for part in parts)

@@ -1,12 +1,10 @@
-"""The books of a tier with a byte cap: what there is, how big, who leases it, who goes next. No I/O, no lock.
+"""Capacity accounting and eviction order for the RAM and SSD tiers.
 
-Bytes counted = objects known + room reserved for those being written; exactly what the cap is compared with. An object
-that is to go while somebody holds it is *doomed*: no longer found, still counted, freed with its last lease.
+Readers hold leases on objects. A leased object is never evicted. If it is removed, lookups stop finding it, but its
+bytes count against the capacity until the last lease ends.
 
-Who goes first: GreedyDual-Size with frequency (Cherkasova 1998). Each object has the priority
-`clock at its last use + uses * cost / size`, cost being what bringing it back would take; the lowest goes, and the
-clock advances to its priority, so that what is not used ages against what is. A heap holds stale entries, skipped when
-met.
+Eviction uses GreedyDual-Size-Frequency (Cherkasova, 1998). An object's priority is `clock + uses * reload cost / size`,
+computed at its last use. The lowest priority is evicted and becomes the new clock, which ages unused objects.
 """
 
 from __future__ import annotations
@@ -17,39 +15,47 @@ from dataclasses import dataclass
 
 from libs.continuation.keys import ObjectKey
 
-Identity = tuple[int, int, int]
-"""Tells bytes found good from others: of a file (inode, size, modification time in ns), in memory (0, size, sum)."""
+ChangeStamp = tuple[int, int, int]
+"""Detects changed bytes cheaply: (inode, size, mtime in ns) for a file, and (0, size, checksum) in RAM."""
 
-_MOST_USES = 64
+_MAX_USES = 64
 
 
 @dataclass(slots=True)
 class Entry:
-    """One object. `verified`: the identity under which its bytes were checked in this process."""
+    """A cached object. `verified_stamp` is the stamp that its bytes had when they passed verification."""
 
     key: ObjectKey
     size: int
     priority: float = 0.0
     uses: int = 1
     leases: int = 0
-    doomed: bool = False
-    verified: Identity | None = None
+    removed: bool = False
+    verified_stamp: ChangeStamp | None = None
 
 
 class CacheIndex:
-    """Sizes in bytes. `reload_ms(size)`: what bringing an object of that size back would cost."""
+    """The objects in one tier. The index does no I/O, and the tier's lock protects it.
+
+    Args:
+        cap: Capacity in bytes. The tier enforces it by calling `pop_victim`.
+        reload_ms: Predicts the time to fetch an evicted object of a given size again.
+
+    Attributes:
+        used: Bytes of indexed objects, reservations, and removed objects that are not yet freed.
+        reserved: Bytes set aside for writes in progress.
+    """
 
     def __init__(self, cap: int, reload_ms: Callable[[int], float]) -> None:
         self.cap = cap
         self._reload_ms = reload_ms
         self._entries: dict[ObjectKey, Entry] = {}
-        self._by_node: dict[tuple[str, str, str, str], list[ObjectKey]] = {}
+        self._keys_by_chunk: dict[tuple[str, str, str, str], list[ObjectKey]] = {}
         self._heap: list[tuple[float, int, ObjectKey]] = []
         self._clock = 0.0
         self._sequence = 0
         self.used = 0
         self.reserved = 0
-        self.doomed = 0
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -63,49 +69,51 @@ class CacheIndex:
     def get(self, key: ObjectKey) -> Entry | None:
         return self._entries.get(key)
 
-    def of_node(self, fingerprint: str, owner: str, node: str, group: str) -> tuple[ObjectKey, ...]:
-        """The objects of one group of one chunk, oldest first: usually one."""
-        return tuple(self._by_node.get((fingerprint, owner, node, group), ()))
+    def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
+        """Return the keys for one layer group of a chunk, oldest first.
+
+        There can be several, because two workers may compute slightly different values for the same chunk.
+        """
+        return tuple(self._keys_by_chunk.get((fingerprint, owner, chunk_hash, group), ()))
 
     def add(self, key: ObjectKey, size: int) -> Entry:
-        """An object that is there now. The caller has made sure that it is new."""
+        """Add an object whose key is not in the index."""
         entry = Entry(key, size)
         self._entries[key] = entry
-        self._by_node.setdefault(_node(key), []).append(key)
+        self._keys_by_chunk.setdefault(_chunk_id(key), []).append(key)
         self.used += size
         self._rank(entry)
         return entry
 
     def lease(self, entry: Entry) -> None:
+        """Protect an entry from eviction until `release`, and count the use."""
         entry.leases += 1
-        entry.uses = min(_MOST_USES, entry.uses + 1)
+        entry.uses = min(_MAX_USES, entry.uses + 1)
 
     def release(self, entry: Entry) -> bool:
-        """True: it was doomed and this was the last lease; the caller frees it, then says `gone`."""
+        """End a lease. Return True if the entry was removed meanwhile and the caller must now `free` it."""
         entry.leases -= 1
         if entry.leases:
             return False
-        if entry.doomed:
+        if entry.removed:
             return True
         self._rank(entry)
         return False
 
-    def take_out(self, entry: Entry) -> bool:
-        """Hides an object. True: nobody holds it, the caller frees it now, then says `gone`."""
+    def remove(self, entry: Entry) -> bool:
+        """Hide an entry from lookups. Return True if it has no leases, so that the caller must `free` it."""
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
-            siblings = self._by_node[_node(entry.key)]
+            siblings = self._keys_by_chunk[_chunk_id(entry.key)]
             siblings.remove(entry.key)
             if not siblings:
-                del self._by_node[_node(entry.key)]
-            entry.doomed = True
-            self.doomed += 1
+                del self._keys_by_chunk[_chunk_id(entry.key)]
+            entry.removed = True
         return entry.leases == 0
 
-    def gone(self, entry: Entry) -> None:
-        """An object taken out is no longer there."""
+    def free(self, entry: Entry) -> None:
+        """Stop counting the bytes of a removed entry."""
         self.used -= entry.size
-        self.doomed -= 1
 
     def reserve(self, size: int) -> None:
         self.used += size
@@ -115,15 +123,15 @@ class CacheIndex:
         self.used -= size
         self.reserved -= size
 
-    def victim(self) -> Entry | None:
-        """The object that goes next, already taken out; None if every one is leased."""
+    def pop_victim(self) -> Entry | None:
+        """Remove and return the next entry to evict, or None if all are leased. The caller must `free` it."""
         while self._heap:
             priority, _, key = heapq.heappop(self._heap)
             entry = self._entries.get(key)
             if entry is None or entry.priority != priority or entry.leases:
-                continue  # stale, or ranked again when its lease ends
+                continue  # The heap item is stale, or the entry is leased and will be ranked again on release.
             self._clock = max(self._clock, priority)
-            self.take_out(entry)
+            self.remove(entry)
             return entry
         return None
 
@@ -132,10 +140,12 @@ class CacheIndex:
         entry.priority = self._clock + entry.uses * self._reload_ms(entry.size) / max(1, entry.size)
         heapq.heappush(self._heap, (entry.priority, self._sequence, entry.key))
         if len(self._heap) > 64 + 4 * len(self._entries):
-            live = [item for item in self._heap if (found := self._entries.get(item[2])) and found.priority == item[0]]
+            live = [
+                item for item in self._heap if (current := self._entries.get(item[2])) and current.priority == item[0]
+            ]
             heapq.heapify(live)
             self._heap = live
 
 
-def _node(key: ObjectKey) -> tuple[str, str, str, str]:
+def _chunk_id(key: ObjectKey) -> tuple[str, str, str, str]:
     return key.fingerprint, key.owner, key.hash, key.group

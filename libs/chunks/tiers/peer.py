@@ -1,21 +1,20 @@
-"""Another worker's host memory and chunk directory, read through its `FetchChunk`.
+"""The peer tier: read KV cache chunks from another worker's RAM or SSD through its `FetchChunk` RPC.
 
-A `Peer` is one process of a worker, named by address and epoch: the epoch fences, so that a successor at the same
-address is never taken for it. `PeerClient` belongs to an event loop, on which the pieces are collected; `Peer.get` is
-called from worker threads like every tier's and waits for it. Channels are opened once per address and used again.
+`PeerClient` runs the gRPC calls on the event loop and shares channels and limits among all peers. `Peer` is the
+blocking `Source` for one worker, which restore threads use like any other tier.
 
-Bounded on this side by calls and by bytes under way; the peer bounds its own. Nothing is trusted: pieces must be
-contiguous and at most 1 MiB, the size what was asked for, and whoever opens the bytes checks every one of them.
+Each request carries the peer's epoch, a number that changes on restart, so a new process at the same address refuses
+it. The response must consist of contiguous pieces of at most 1 MiB that add up to the expected size.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable
-from concurrent.futures import CancelledError, Future
-from dataclasses import dataclass, field
-from typing import TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from concurrent.futures import CancelledError
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 import grpc
 import numpy as np
@@ -39,75 +38,82 @@ from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.contracts.segue.v1 import worker_pb2 as pb
 from libs.contracts.segue.v1 import worker_pb2_grpc
+from libs.counters import counter, gauge
 from libs.supervision import spawn
 
 T = TypeVar("T")
 
 PIECE_BYTES = 1 << 20
-_GUESS = ReadCost(latency_ms=2.0, bytes_per_ms=200_000)
-_CHANNELS = 64
-_PATIENCE_S = 1.0
-"""Beyond its deadline, how long a call may take to notice it."""
-_NO_CHUNK = ObjectKey("00" * 32, "00" * 16, "00" * 32, "none", "00" * 32)
-
-
-def _counter(about: str, kind: str = "counter") -> int:
-    found: int = field(default=0, metadata={"help": about, "kind": kind})
-    return found
+_INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=200_000)
+_MAX_CONNECTIONS = 64
+_TIMEOUT_SLACK_S = 1.0
+"""How long a blocked thread waits beyond the timeout for the event loop to report it."""
+_PROBE_KEY = ObjectKey("00" * 32, "00" * 16, "00" * 32, "none", "00" * 32)
 
 
 @dataclass
 class PeerCounts:
-    """Counters of reading from peers."""
+    """Metrics of the peer tier."""
 
-    gets: int = _counter("Objects read from peers")
-    read_bytes: int = _counter("Bytes read from peers, those of ended reads included")
-    fetching: int = _counter("Objects being read from peers", "gauge")
-    fetch_bytes: int = _counter("Bytes of objects being read from peers", "gauge")
-    waiting: int = _counter("Reads from peers that wait for a slot or for room", "gauge")
-    missing: int = _counter("Objects that a peer did not have any more")
-    stale: int = _counter("Reads refused because the peer is another process by now")
-    busy: int = _counter("Reads refused because the peer serves as many as it may")
-    failed: int = _counter("Reads from peers that failed otherwise")
-    slow: int = _counter("Reads from peers that ran out of time")
-    rejected: int = _counter("Objects from peers whose bytes were damaged")
+    gets: int = counter("Objects read from peers")
+    read_bytes: int = counter("Bytes read from peers, including failed and cancelled reads")
+    fetching: int = gauge("Objects being read from peers")
+    fetch_bytes: int = gauge("Bytes of objects being read from peers")
+    waiting: int = gauge("Reads from peers waiting for the concurrency or byte limit")
+    missing: int = counter("Objects that a peer no longer had")
+    stale: int = counter("Reads refused because the peer had restarted")
+    busy: int = counter("Reads refused because the peer was at its stream limit")
+    failed: int = counter("Reads from peers that failed for other reasons")
+    slow: int = counter("Reads from peers that timed out")
+    rejected: int = counter("Objects from peers that failed verification")
+
+
+class _Connection:
+    """A cached channel to one peer address."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.channel = channel
+        self.stub = worker_pb2_grpc.WorkerStub(channel)
+        self.active_calls = 0
 
 
 class PeerClient:
-    """Made inside the event loop that carries the calls.
+    """The gRPC client for all peers. Create it on the event loop that will run its calls.
 
-    open_channel: to HOST:PORT (`libs.service.channel`). calls, limit: calls and bytes of objects under way.
+    Args:
+        open_channel: Opens a channel to HOST:PORT.
+        max_calls: Maximum number of concurrent fetches.
+        limit: Maximum total bytes of the objects being fetched.
     """
 
     def __init__(
-        self, open_channel: Callable[[str], grpc.aio.Channel], *, calls: int = 8, limit: int = 128 << 20
+        self, open_channel: Callable[[str], grpc.aio.Channel], *, max_calls: int = 8, limit: int = 128 << 20
     ) -> None:
         self._open_channel = open_channel
         self._loop = asyncio.get_running_loop()
-        self._slots = asyncio.Semaphore(calls)
+        self._slots = asyncio.Semaphore(max_calls)
         self._gate = ByteGate(limit)
-        self._channels: OrderedDict[str, tuple[grpc.aio.Channel, worker_pb2_grpc.WorkerStub]] = OrderedDict()
-        self._users: dict[str, int] = {}
+        self._connections: dict[str, _Connection] = {}  # By address, least recently used first.
         self._closed = False
-        self.meter = CostMeter(_GUESS)
+        self.meter = CostMeter(_INITIAL_COST)
         self.counts = PeerCounts()
 
     def peer(self, address: str, epoch: int) -> Peer:
-        """The worker process at HOST:PORT."""
+        """Return a source for the worker process with this address and epoch."""
         return Peer(self, address, epoch)
 
     async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
-        """Measures the way to a peer by asking it for what nobody has. Raises TierError."""
+        """Measure the round-trip time by requesting a nonexistent object. May raise `TierError`."""
         started = self._loop.time()
-        if await self.stat(peer, _NO_CHUNK, timeout_s) is None:
+        if await self.stat(peer, _PROBE_KEY, timeout_s) is None:
             self.meter.observe(1, (self._loop.time() - started) * 1e3)
 
     async def fetch(
         self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
     ) -> memoryview:
-        """The object's bytes. Raises TierError."""
-        what = f"get of {key.text} from {peer.address}"
-        async with _Deadline(timeout_s, what):
+        """Download an object. The timeout includes waiting for the limits. May raise `TierError`."""
+        operation = f"read of {key.text} from {peer.address}"
+        async with _timeout(timeout_s, operation):
             self.counts.waiting += 1
             try:
                 await self._slots.acquire()
@@ -121,7 +127,7 @@ class PeerClient:
             self.counts.fetching += 1
             self.counts.fetch_bytes = self._gate.used
             try:
-                data = await self._collect(peer, key, size, timeout_s, transfer)
+                data = await self._receive(peer, key, size, timeout_s, transfer)
             finally:
                 self.counts.fetching -= 1
                 self._slots.release()
@@ -130,46 +136,46 @@ class PeerClient:
         self.counts.gets += 1
         return data
 
-    async def _collect(
+    async def _receive(
         self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
     ) -> memoryview:
-        target = np.empty(size, np.uint8).data
-        at = 0
+        buffer = np.empty(size, np.uint8).data
+        offset = 0
         with self._stub(peer) as stub:
             call = stub.FetchChunk(_request(peer, key), timeout=timeout_s)
             try:
                 async for piece in call:
                     if piece.size != size:
                         raise SizeMismatchError(
-                            f"{peer.address} has {piece.size} bytes of {key.text} where {size} were expected",
-                            remedy="take another source",
+                            f"{peer.address} has {piece.size} bytes of {key.text}, expected {size}",
+                            remedy="try another tier",
                         )
                     count = len(piece.data)
-                    if piece.offset != at or count > PIECE_BYTES or not 0 < count <= size - at:
+                    if piece.offset != offset or count > PIECE_BYTES or not 0 < count <= size - offset:
                         raise ServerFailedError(
-                            f"{peer.address} sent {count} bytes at {piece.offset} where {at} was next",
+                            f"{peer.address} sent {count} bytes at offset {piece.offset}, expected offset {offset}",
                             remedy="check the peer's version",
                         )
-                    target[at : at + count] = piece.data
-                    at += count
+                    buffer[offset : offset + count] = piece.data
+                    offset += count
                     self.counts.read_bytes += count
                     if transfer is not None:
                         transfer.add_received(count)
             except grpc.aio.AioRpcError as error:
-                raise self._translated(error, peer, key) from error
+                raise self._translate_error(error, peer, key) from error
             finally:
                 call.cancel()
-        if at != size:
+        if offset != size:
             raise UnreachableError(
-                f"{peer.address} ended {key.text} after {at} of {size} bytes", remedy="take another source"
+                f"{peer.address} ended {key.text} after {offset} of {size} bytes", remedy="try another tier"
             )
-        return target
+        return buffer
 
     async def stat(self, peer: Peer, key: ObjectKey, timeout_s: float) -> StoredObject | None:
-        """Its size there, or None."""
+        """Return an object's size by fetching its first byte, or None if the peer does not have it."""
         request = _request(peer, key)
         request.length = 1
-        async with _Deadline(timeout_s, f"stat of {key.text} at {peer.address}"):
+        async with _timeout(timeout_s, f"stat of {key.text} at {peer.address}"):
             with self._stub(peer) as stub:
                 call = stub.FetchChunk(request, timeout=timeout_s)
                 try:
@@ -179,82 +185,79 @@ class PeerClient:
                 except grpc.aio.AioRpcError as error:
                     if error.code() is grpc.StatusCode.NOT_FOUND:
                         return None
-                    raise self._translated(error, peer, key) from error
+                    raise self._translate_error(error, peer, key) from error
                 finally:
                     call.cancel()
 
-    def _stub(self, peer: Peer) -> _Used:
+    @contextmanager
+    def _stub(self, peer: Peer) -> Iterator[worker_pb2_grpc.WorkerStub]:
+        """Borrow the stub for a peer. Its channel stays open for the duration of the block."""
         if self._closed:
-            raise TierClosedError("the peer client is closed", remedy="open it again")
-        found = self._channels.pop(peer.address, None)
-        if found is None:
-            channel = self._open_channel(peer.address)
-            found = channel, worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-        self._channels[peer.address] = found
-        return _Used(self, peer.address, found[1])
+            raise TierClosedError("the peer client is closed")
+        connection = self._connections.pop(peer.address, None) or _Connection(self._open_channel(peer.address))
+        self._connections[peer.address] = connection
+        connection.active_calls += 1
+        try:
+            yield connection.stub
+        finally:
+            connection.active_calls -= 1
+            self._close_excess_connections()
 
-    def enter(self, address: str) -> None:
-        """A call begins on the address's channel."""
-        self._users[address] = self._users.get(address, 0) + 1
+    def _close_excess_connections(self) -> None:
+        idle = [address for address, connection in self._connections.items() if not connection.active_calls]
+        for address in idle[: max(0, len(self._connections) - _MAX_CONNECTIONS)]:
+            spawn(self._connections.pop(address).channel.close(None), name=f"close channel to {address}")
 
-    def leave(self, address: str) -> None:
-        """It has ended: channels above the bound that nobody uses are closed, the longest unused first."""
-        self._users[address] -= 1
-        if not self._users[address]:
-            del self._users[address]
-        idle = [known for known in self._channels if known not in self._users]
-        for known in idle[: max(0, len(self._channels) - _CHANNELS)]:
-            channel, _ = self._channels.pop(known)
-            spawn(channel.close(None), name=f"close {known}")
-
-    def _translated(self, error: grpc.aio.AioRpcError, peer: Peer, key: ObjectKey) -> TierError:
-        where = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
+    def _translate_error(self, error: grpc.aio.AioRpcError, peer: Peer, key: ObjectKey) -> TierError:
+        message = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
         match error.code():
             case grpc.StatusCode.NOT_FOUND:
                 self.counts.missing += 1
-                return MissingObjectError(where, remedy="take another source")
+                return MissingObjectError(message, remedy="try another tier")
             case grpc.StatusCode.FAILED_PRECONDITION:
                 self.counts.stale += 1
-                return StaleEpochError(where, remedy="read the endpoint map again")
+                return StaleEpochError(message, remedy="read the endpoint map again")
             case grpc.StatusCode.RESOURCE_EXHAUSTED:
                 self.counts.busy += 1
-                return BusyPeerError(where, remedy="take another source")
+                return BusyPeerError(message, remedy="try another tier")
             case grpc.StatusCode.DEADLINE_EXCEEDED:
-                return TierTimeoutError(where, remedy="check the peer's load and the network")
+                return TierTimeoutError(message, remedy="check the peer's load and the network")
             case grpc.StatusCode.UNAVAILABLE:
                 self.counts.failed += 1
-                return UnreachableError(where, remedy="check the peer and the network")
+                return UnreachableError(message, remedy="check the peer and the network")
             case _:
                 self.counts.failed += 1
-                return ServerFailedError(where, remedy="check the peer's log")
+                return ServerFailedError(message, remedy="check the peer's log")
 
-    def call(self, work: Callable[[], object], timeout_s: float, what: str, transfer: Transfer | None) -> object:
-        """From a thread: runs a coroutine of this client on its loop. Raises TierError."""
+    def run_blocking(
+        self, work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float, operation: str, transfer: Transfer | None
+    ) -> T:
+        """Run a coroutine on the client's loop and wait for its result. Call this from another thread."""
         if self._closed or self._loop.is_closed():
-            raise TierClosedError("the peer client is closed", remedy="open it again")
-        future: Future[object] = asyncio.run_coroutine_threadsafe(work(), self._loop)  # type: ignore[arg-type]
+            raise TierClosedError("the peer client is closed")
+        future = asyncio.run_coroutine_threadsafe(work(), self._loop)
         try:
             if transfer is None:
-                return future.result(timeout_s + _PATIENCE_S)
-            with transfer.ending(future.cancel):
-                return future.result(timeout_s + _PATIENCE_S)
+                return future.result(timeout_s + _TIMEOUT_SLACK_S)
+            with transfer.on_cancel(future.cancel):
+                return future.result(timeout_s + _TIMEOUT_SLACK_S)
         except CancelledError:
-            raise AbortedError(f"{what} was aborted", remedy="nobody waits for it") from None
+            raise AbortedError(f"{operation} was cancelled") from None
         except TimeoutError as error:
             future.cancel()
-            raise TierTimeoutError(f"{what} took too long", remedy="check the peer and the network") from error
+            raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from error
 
     async def aclose(self) -> None:
-        """Ends what is under way and closes the channels."""
+        """Close all channels, which cancels the running calls."""
         self._closed = True
-        channels = [channel for channel, _ in self._channels.values()]
-        self._channels.clear()
+        channels = [connection.channel for connection in self._connections.values()]
+        self._connections.clear()
         for channel in channels:
             await channel.close(None)
 
 
 class Peer:
-    """The peer tier: one worker process. Cheap; its client holds everything."""
+    """A `Source` for one worker process. Its methods block, so never call them on the client's event loop."""
 
     kind = TierKind.PEER
 
@@ -264,79 +267,57 @@ class Peer:
 
     @property
     def meter(self) -> CostMeter:
-        """Of all peers together: which of them is slow shows by hedging."""
+        """The cost estimate shared by all peers. Hedged reads deal with an individual slow peer."""
         return self._client.meter
 
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """See `Source.get`. Never on the client's own event loop."""
+        """Download an object into a new buffer."""
         self._check_open()
-        what = f"get of {key.text} from {self.address}"
+        operation = f"read of {key.text} from {self.address}"
         if abort is not None and abort.is_set():
-            raise AbortedError(f"{what} was aborted", remedy="nobody waits for it")
+            raise AbortedError(f"{operation} was cancelled")
         try:
-            data = self._client.call(
-                lambda: self._client.fetch(self, key, size, timeout_s, abort), timeout_s, what, abort
+            data = self._client.run_blocking(
+                lambda: self._client.fetch(self, key, size, timeout_s, abort), timeout_s, operation, abort
             )
         except TierTimeoutError:
             self._client.counts.slow += 1
             raise
-        assert isinstance(data, memoryview)
         return OwnedBuffer(data)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """See `Source.stat`."""
+        """Return the object's size, or None if the peer does not have it."""
         self._check_open()
-        what = f"stat of {key.text} at {self.address}"
-        found = self._client.call(lambda: self._client.stat(self, key, timeout_s), timeout_s, what, None)
-        assert found is None or isinstance(found, StoredObject)
-        return found
+        operation = f"stat of {key.text} at {self.address}"
+        return self._client.run_blocking(lambda: self._client.stat(self, key, timeout_s), timeout_s, operation, None)
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Counted only: the peer finds the damage itself when it reads its own."""
+        """Count a corrupt object. The peer quarantines its copy when it next verifies it."""
         self._client.counts.rejected += 1
 
     def probe(self, timeout_s: float = 2.0) -> None:
-        """See `PeerClient.probe`."""
+        """Measure the round-trip time to the peer."""
         self._check_open()
-        self._client.call(lambda: self._client.probe(self, timeout_s), timeout_s, f"probe of {self.address}", None)
+        self._client.run_blocking(
+            lambda: self._client.probe(self, timeout_s), timeout_s, f"probe of {self.address}", None
+        )
 
     def _check_open(self) -> None:
         if self._closed:
-            raise TierClosedError(f"peer {self.address} is closed", remedy="open it again")
+            raise TierClosedError(f"peer {self.address} is closed")
 
     def close(self) -> None:
-        """Idempotent. The channel stays with the client."""
+        """Refuse further calls. The channel belongs to the client and stays open."""
         self._closed = True
 
 
-class _Used:
-    """A stub in use: its channel is not closed meanwhile."""
-
-    def __init__(self, client: PeerClient, address: str, stub: worker_pb2_grpc.WorkerStub) -> None:
-        self._client, self._address, self._stub = client, address, stub
-
-    def __enter__(self) -> worker_pb2_grpc.WorkerStub:
-        self._client.enter(self._address)
-        return self._stub
-
-    def __exit__(self, *_: object) -> None:
-        self._client.leave(self._address)
-
-
-class _Deadline:
-    """`asyncio.timeout` that ends in TierTimeoutError."""
-
-    def __init__(self, timeout_s: float, what: str) -> None:
-        self._timeout, self._what = asyncio.timeout(timeout_s), what
-
-    async def __aenter__(self) -> None:
-        await self._timeout.__aenter__()
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        try:
-            await self._timeout.__aexit__(kind, error, trace)  # type: ignore[arg-type]
-        except TimeoutError as late:
-            raise TierTimeoutError(f"{self._what} took too long", remedy="check the peer and the network") from late
+@asynccontextmanager
+async def _timeout(timeout_s: float, operation: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError as error:
+        raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from error
 
 
 def _request(peer: Peer, key: ObjectKey) -> pb.FetchChunkRequest:

@@ -1,13 +1,10 @@
-"""Host memory: the objects of late, each one buffer, served in place under a lease.
+"""The RAM tier: recently used KV cache chunks in the worker's host memory.
 
-One byte cap, kept exactly over what is there, what is being copied in, and what was taken out while somebody still
-reads it; too little room evicts by what bringing an object back would cost, never a leased one. `adopt` takes a buffer
-over without a copy (a checkpoint's, a fetch's); `put` copies.
+Each object is one buffer, which readers lease without copying. The capacity is exact: it also covers copies in progress
+and removed objects that are still being read.
 
-Memory has no modification time, so that bytes found good are told from others by a 64-bit sum over all of them, taken
-again at each read at the speed of memory: a single changed bit changes the sum, and then the full check is made.
-
-`on_added` and `on_removed` tell whoever advertises what is here. They are called from any thread and without the lock.
+Memory has no modification time, so a 64-bit checksum detects changes to verified bytes. It is recomputed on each read,
+which is much cheaper than BLAKE3, and a mismatch triggers full verification.
 """
 
 from __future__ import annotations
@@ -15,50 +12,47 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import numpy as np
 
 from libs.chunks.cost import CostMeter, ReadCost
 from libs.chunks.errors import AbortedError, MissingObjectError, TierClosedError, TierFullError, TierTimeoutError
 from libs.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
-from libs.chunks.tiers.cache_index import CacheIndex, Entry, Identity
+from libs.chunks.tiers.cache_index import CacheIndex, ChangeStamp, Entry
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
+from libs.counters import counter, gauge
 
-_GUESS = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
-_RELOAD = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
-_WORD = 8
-
-
-def _counter(about: str, kind: str = "counter") -> int:
-    found: int = field(default=0, metadata={"help": about, "kind": kind})
-    return found
+_INITIAL_COST = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
+_DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
+_WORD_BYTES = 8
 
 
 @dataclass
 class RamCounts:
-    """Counters of one worker's chunks in host memory."""
+    """Metrics of the RAM tier."""
 
-    used_bytes: int = _counter("Bytes of chunks in host memory, those being copied in included", "gauge")
-    cap_bytes: int = _counter("Most bytes of chunks in host memory", "gauge")
-    objects: int = _counter("Objects in host memory", "gauge")
-    leases: int = _counter("Objects in host memory being read", "gauge")
-    read_bytes: int = _counter("Bytes of objects in host memory opened")
-    written_bytes: int = _counter("Bytes of objects taken into host memory")
-    evicted_objects: int = _counter("Objects evicted from host memory to make room")
-    evicted_bytes: int = _counter("Bytes evicted from host memory to make room")
-    refused_full: int = _counter("Objects not taken into host memory for want of room")
-    quarantined: int = _counter("Objects in host memory found damaged and dropped")
+    used_bytes: int = gauge("Bytes of chunks in host memory, including copies in progress")
+    cap_bytes: int = gauge("Capacity of the RAM tier in bytes")
+    objects: int = gauge("Objects in host memory")
+    leases: int = gauge("Active read leases on objects in host memory")
+    read_bytes: int = counter("Bytes read from host memory")
+    written_bytes: int = counter("Bytes stored in host memory")
+    evicted_objects: int = counter("Objects evicted from host memory to make room")
+    evicted_bytes: int = counter("Bytes evicted from host memory to make room")
+    refused_full: int = counter("Writes refused because the RAM tier was full")
+    quarantined: int = counter("Corrupt objects dropped from host memory")
 
 
 class RamTier:
-    """The RAM tier. Every method is thread-safe.
+    """A `Tier` in host memory. The callbacks run on the calling thread, outside the tier's lock.
 
     Args:
-        cap: bytes, those being copied in and those taken out under a lease included.
-        reload_ms: what bringing back an object of so many bytes from elsewhere would cost; ranks evictions.
-        on_added, on_removed: told of each object that came or is no longer here.
+        cap: Capacity in bytes.
+        reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
+        on_added: Called after an object is stored.
+        on_removed: Called after an object is evicted, removed or rejected.
     """
 
     kind = TierKind.RAM
@@ -67,16 +61,16 @@ class RamTier:
         self,
         cap: int,
         *,
-        reload_ms: Callable[[int], float] = _RELOAD.predict_ms,
+        reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
         on_added: Callable[[ObjectKey], None] = lambda key: None,
         on_removed: Callable[[ObjectKey], None] = lambda key: None,
     ) -> None:
-        self._books = CacheIndex(cap, reload_ms)
+        self._index = CacheIndex(cap, reload_ms)
         self._data: dict[ObjectKey, memoryview] = {}
         self._on_added, self._on_removed = on_added, on_removed
-        self.meter = CostMeter(_GUESS)
+        self.meter = CostMeter(_INITIAL_COST)
         self._lock = threading.Lock()
-        self._copied = threading.Condition(self._lock)
+        self._copy_finished = threading.Condition(self._lock)
         self._copying: set[ObjectKey] = set()
         self._closed = False
         self.counts = RamCounts(cap_bytes=cap)
@@ -84,238 +78,243 @@ class RamTier:
     @property
     def used(self) -> int:
         """Bytes counted against the cap."""
-        return self._books.used
+        return self._index.used
 
     @property
     def cap(self) -> int:
-        return self._books.cap
+        return self._index.cap
 
     def objects(self) -> tuple[ObjectKey, ...]:
-        """Every object here now."""
+        """Return the keys of all stored objects."""
         with self._lock:
-            return tuple(entry.key for entry in self._books)
+            return tuple(entry.key for entry in self._index)
 
-    def find(self, fingerprint: str, owner: str, node: str, group: str) -> tuple[ObjectKey, ...]:
-        """The objects of one group of one chunk, whoever computed them."""
+    def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
+        """Return the keys stored for one layer group of a chunk, with any content id."""
         with self._lock:
-            return self._books.of_node(fingerprint, owner, node, group)
+            return self._index.find(fingerprint, owner, chunk_hash, group)
 
     def holds(self, key: ObjectKey) -> bool:
-        """Whether it is here now."""
+        """Return whether the object is stored."""
         with self._lock:
-            return key in self._books
+            return key in self._index
 
     def peek(self, key: ObjectKey) -> memoryview | None:
-        """The bytes, unchecked and uncounted, for looking at the header; None: not here."""
+        """Return an object's unverified bytes, or None, without taking a lease or counting a use."""
         with self._lock:
             return self._data.get(key)
 
     def probe(self, size: int = 8 << 20) -> None:
-        """Measures reading from memory; keeps nothing."""
+        """Measure memory read speed to initialize the cost estimate."""
         data = np.ones(size, np.uint8).data
         for count in (4096, size):
             started = time.monotonic()
-            _sum(data[:count])
+            _checksum(data[:count])
             self.meter.observe(count, (time.monotonic() - started) * 1e3)
 
-    # ---------------------------------------------------------------------------------------------------------- reading
-
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """See `Source.get`. The bytes are the buffer itself."""
+        """Lease an object's buffer without copying it."""
         if abort is not None and abort.is_set():
-            raise AbortedError(f"reading {key.text} was aborted", remedy="nobody waits for it")
+            raise AbortedError(f"read of {key.text} was cancelled")
         with self._lock:
             self._check_open()
-            entry = self._books.get(key)
+            entry = self._index.get(key)
             if entry is None:
-                raise MissingObjectError(f"{key.text} is not in host memory", remedy="take another source")
-            self._books.lease(entry)
+                raise MissingObjectError(f"{key.text} is not in host memory", remedy="try another tier")
+            self._index.lease(entry)
             data = self._data[key]
             self.counts.leases += 1
             self.counts.read_bytes += data.nbytes
         if abort is not None:
             abort.add_received(data.nbytes)
-        return _Leased(self, entry, data)
+        return _LeasedBuffer(self, entry, data)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """See `Source.stat`."""
+        """Return the object's size, or None if it is not stored."""
         with self._lock:
             self._check_open()
-            entry = self._books.get(key)
+            entry = self._index.get(key)
             return None if entry is None else StoredObject(entry.size)
 
     def _release(self, entry: Entry) -> None:
         with self._lock:
             self.counts.leases -= 1
-            if self._books.release(entry):
-                self._books.gone(entry)
-            self._gauge()
-
-    # ---------------------------------------------------------------------------------------------------------- writing
+            if self._index.release(entry):
+                self._index.free(entry)
+            self._update_gauges()
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """See `Tier.put`; as durable as this process."""
+        """Copy an object into the tier unless it is already stored."""
         size = size_of(parts)
         with self._lock:
-            if not self._copied.wait_for(lambda: key not in self._copying, timeout_s):
+            if not self._copy_finished.wait_for(lambda: key not in self._copying, timeout_s):
                 raise TierTimeoutError(f"{key.text} is being copied by another thread", remedy="try again")
-            found, gone, refused = self._room(key, size)
-            if found is None and refused is None:
-                self._books.reserve(size)
+            existing, removed, refusal = self._make_room(key, size)
+            if existing is None and refusal is None:
+                self._index.reserve(size)
                 self._copying.add(key)
-            self._gauge()
-        self._tell(gone)
-        if refused is not None:
-            raise refused
-        if found is not None:
-            return found
+            self._update_gauges()
+        self._notify_removed(removed)
+        if refusal is not None:
+            raise refusal
+        if existing is not None:
+            return existing
         data: memoryview | None = None
         try:
-            data = _joined(parts, size)
+            data = _concatenate(parts, size)
         finally:
             with self._lock:
-                self._books.unreserve(size)
+                self._index.unreserve(size)
                 self._copying.discard(key)
-                self._copied.notify_all()
+                self._copy_finished.notify_all()
                 if data is not None and not self._closed:
                     self._add(key, data, None)
         self._on_added(key)
         return StoredObject(size, created=True)
 
     def adopt(self, key: ObjectKey, data: memoryview, *, verified: bool) -> StoredObject:
-        """Takes a whole object over without copying; `data` must not change any more. Raises TierFullError.
+        """Store a buffer without copying it.
 
-        verified: these bytes have been found good (or hashed where they were made).
+        Args:
+            key: The object's key.
+            data: The whole object. The caller must not modify it afterwards.
+            verified: Whether the caller has already hashed these bytes, so that readers need not.
+
+        Raises:
+            TierFullError: If eviction cannot make room.
         """
-        identity = (0, data.nbytes, _sum(data)) if verified else None
+        stamp = (0, data.nbytes, _checksum(data)) if verified else None
         with self._lock:
-            found, gone, refused = self._room(key, data.nbytes)
+            existing, removed, refusal = self._make_room(key, data.nbytes)
             if key in self._copying:
-                found = StoredObject(data.nbytes)
-            if found is None and refused is None:
-                self._add(key, data, identity)
-            self._gauge()
-        self._tell(gone)
-        if refused is not None:
-            raise refused
-        if found is not None:
-            return found
+                existing = StoredObject(data.nbytes)
+            if existing is None and refusal is None:
+                self._add(key, data, stamp)
+            self._update_gauges()
+        self._notify_removed(removed)
+        if refusal is not None:
+            raise refusal
+        if existing is not None:
+            return existing
         self._on_added(key)
         return StoredObject(data.nbytes, created=True)
 
-    def _room(self, key: ObjectKey, size: int) -> tuple[StoredObject | None, list[Entry], TierFullError | None]:
-        """What is here already, or room for it (evicting others, which are returned), or why there is none."""
+    def _make_room(self, key: ObjectKey, size: int) -> tuple[StoredObject | None, list[Entry], TierFullError | None]:
+        """Evict until a new object fits.
+
+        Returns:
+            The existing object if there is one, the evicted entries, and an error if space is still short. The caller
+            raises that error after it has released the lock and reported the evictions.
+        """
         self._check_open()
-        entry = self._books.get(key)
+        entry = self._index.get(key)
         if entry is not None:
             return StoredObject(entry.size), [], None
-        gone: list[Entry] = []
-        while size <= self.cap < self.used + size and (victim := self._books.victim()) is not None:
+        removed: list[Entry] = []
+        while size <= self.cap < self.used + size and (victim := self._index.pop_victim()) is not None:
             self.counts.evicted_objects += 1
             self.counts.evicted_bytes += victim.size
-            self._drop(victim)
-            gone.append(victim)
+            self._free(victim)
+            removed.append(victim)
         if self.used + size <= self.cap:
-            return None, gone, None
+            return None, removed, None
         self.counts.refused_full += 1
         return (
             None,
-            gone,
+            removed,
             TierFullError(
                 f"host memory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used)",
                 remedy="raise the setting ram_bytes",
             ),
         )
 
-    def _add(self, key: ObjectKey, data: memoryview, verified: Identity | None) -> None:
-        entry = self._books.add(key, data.nbytes)
-        entry.verified = verified
+    def _add(self, key: ObjectKey, data: memoryview, stamp: ChangeStamp | None) -> None:
+        entry = self._index.add(key, data.nbytes)
+        entry.verified_stamp = stamp
         self._data[key] = data
         self.counts.written_bytes += data.nbytes
-        self._gauge()
-
-    # --------------------------------------------------------------------------------------------------------- removing
+        self._update_gauges()
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """See `Tier.remove`."""
-        self._take_out(key)
+        """Remove an object if it is stored."""
+        self._remove(key)
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Drops damaged bytes; whoever reads them at this moment keeps them."""
-        self._take_out(key, damaged=True)
+        """Drop a corrupt object. Current readers keep their buffers."""
+        self._remove(key, corrupt=True)
 
-    def _take_out(self, key: ObjectKey, *, damaged: bool = False) -> None:
+    def _remove(self, key: ObjectKey, *, corrupt: bool = False) -> None:
         with self._lock:
-            entry = self._books.get(key)
+            entry = self._index.get(key)
             if entry is None:
                 return
-            self.counts.quarantined += damaged
-            if self._books.take_out(entry):
-                self._drop(entry)
+            self.counts.quarantined += corrupt
+            if self._index.remove(entry):
+                self._free(entry)
             else:
                 self._data.pop(key, None)
-            self._gauge()
-        self._tell([entry])
+            self._update_gauges()
+        self._notify_removed([entry])
 
-    def _drop(self, entry: Entry) -> None:
-        """Frees what was taken out and nobody holds."""
-        if entry.key not in self._books:
+    def _free(self, entry: Entry) -> None:
+        """Free a removed entry that has no leases."""
+        if entry.key not in self._index:
             self._data.pop(entry.key, None)
-        self._books.gone(entry)
+        self._index.free(entry)
 
-    def _tell(self, gone: list[Entry]) -> None:
-        for entry in gone:
+    def _notify_removed(self, removed: list[Entry]) -> None:
+        for entry in removed:
             self._on_removed(entry.key)
 
-    def _gauge(self) -> None:
-        self.counts.used_bytes, self.counts.objects = self.used, len(self._books)
+    def _update_gauges(self) -> None:
+        self.counts.used_bytes, self.counts.objects = self.used, len(self._index)
 
     def _check_open(self) -> None:
         if self._closed:
-            raise TierClosedError("the worker's host memory tier is closed", remedy="open it again")
+            raise TierClosedError("the RAM tier is closed")
 
     def close(self) -> None:
-        """Frees everything. Bytes held stay until released."""
+        """Drop all objects. Leased buffers stay valid until they are released."""
         with self._lock:
             self._closed = True
-            for entry in list(self._books):
-                if self._books.take_out(entry):
-                    self._drop(entry)
+            for entry in list(self._index):
+                if self._index.remove(entry):
+                    self._free(entry)
             self._data.clear()
-            self._gauge()
+            self._update_gauges()
 
 
-class _Leased:
-    """A buffer under a lease."""
+class _LeasedBuffer:
+    """An `ObjectBuffer` that protects its object from eviction until it is released."""
 
-    def __init__(self, memory: RamTier, entry: Entry, data: memoryview) -> None:
-        self._memory, self._entry, self.data = memory, entry, data
+    def __init__(self, tier: RamTier, entry: Entry, data: memoryview) -> None:
+        self._tier, self._entry, self.data = tier, entry, data
         self._released = threading.Lock()
 
     @property
     def verified(self) -> bool:
-        known = self._entry.verified
-        return known is not None and known == (0, self.data.nbytes, _sum(self.data))
+        stamp = self._entry.verified_stamp
+        return stamp is not None and stamp == (0, self.data.nbytes, _checksum(self.data))
 
     def mark_verified(self) -> None:
-        self._entry.verified = (0, self.data.nbytes, _sum(self.data))
+        self._entry.verified_stamp = (0, self.data.nbytes, _checksum(self.data))
 
     def release(self) -> None:
         if self._released.acquire(blocking=False):
-            self._memory._release(self._entry)
+            self._tier._release(self._entry)
 
 
-def _joined(parts: Parts, size: int) -> memoryview:
+def _concatenate(parts: Parts, size: int) -> memoryview:
     data = np.empty(size, np.uint8).data
-    at = 0
+    offset = 0
     for part in parts:
-        data[at : at + part.nbytes] = part.cast("B")
-        at += part.nbytes
+        data[offset : offset + part.nbytes] = part.cast("B")
+        offset += part.nbytes
     return data
 
 
-def _sum(data: memoryview) -> int:
-    """Of all bytes, as 64-bit words, modulo 2^64: one changed bit changes it."""
-    whole = data.nbytes // _WORD * _WORD
-    words = int(np.frombuffer(data[:whole], np.uint64).sum(dtype=np.uint64)) if whole else 0
-    return (words + int.from_bytes(data[whole:], "little")) % (1 << 64)
+def _checksum(data: memoryview) -> int:
+    """Sum the bytes as 64-bit words, modulo 2^64. Any single flipped bit changes the result."""
+    aligned_bytes = data.nbytes // _WORD_BYTES * _WORD_BYTES
+    words = int(np.frombuffer(data[:aligned_bytes], np.uint64).sum(dtype=np.uint64)) if aligned_bytes else 0
+    return (words + int.from_bytes(data[aligned_bytes:], "little")) % (1 << 64)

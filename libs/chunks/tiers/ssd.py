@@ -1,13 +1,8 @@
-"""The chunk directory: objects as files on the worker's SSD, read in place.
+"""The SSD tier: KV cache chunks as files in the worker's chunk directory.
 
-Reads map the file (`ObjectBuffer.data` is the page cache itself) under a lease; a leased file is never evicted, and removing it
-waits for the last lease. One cap per directory, kept exactly over what lies there and what is being written, and the
-file system is asked before each write, since others use it too: `keep_free` bytes stay free. Too little room evicts;
-where nothing can be evicted the tier stops taking files, counted, and inference goes on. The disk filling up in the
-middle of a write is the same case, found later: the tier then rests for a while.
-
-Damaged files are moved to the quarantine, never served again, and `on_removed` tells whoever keeps the replica facts;
-evicted and vanished files likewise. `on_removed` is called from any thread and without the lock.
+A read memory-maps the file and holds a lease, which protects the file from eviction. A write evicts other files until
+it fits both the tier's capacity and the file system's free space. If it cannot fit, it is refused. Files that fail
+verification move to a quarantine folder.
 
 The directory may be emptied or deleted while in use: the next write or failed read recreates it and forgets the lost
 files. Tier methods report disk errors as `TierError`, never as `OSError`, so callers carry on with other tiers.
@@ -22,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from libs.chunks.cost import CostMeter, ReadCost
@@ -36,55 +31,54 @@ from libs.chunks.errors import (
 )
 from libs.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
 from libs.chunks.tiers.cache_index import CacheIndex, Entry
-from libs.chunks.tiers.ssd_files import DirectoryFiles, Mapped, drop_cached, read_through, sync_folder
+from libs.chunks.tiers.ssd_files import DirectoryFiles, MappedFile, drop_page_cache, read_and_discard, sync_folder
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
+from libs.counters import counter, gauge
 
 _LOG = logging.getLogger(__name__)
 
-_WARN_EVERY_S = 300.0
+_WARNING_INTERVAL_S = 300.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_GUESS = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
-_RELOAD = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
-
-
-def _counter(about: str, kind: str = "counter") -> int:
-    found: int = field(default=0, metadata={"help": about, "kind": kind})
-    return found
+_INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
+_DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
 
 
 @dataclass
 class SsdCounts:
-    """Counters of one chunk directory."""
+    """Metrics of the SSD tier."""
 
-    used_bytes: int = _counter("Bytes of files in the chunk directory, those being written included", "gauge")
-    cap_bytes: int = _counter("Most bytes the chunk directory may hold", "gauge")
-    files: int = _counter("Files in the chunk directory", "gauge")
-    leases: int = _counter("Files being read in place", "gauge")
-    read_bytes: int = _counter("Bytes of files opened")
-    written_bytes: int = _counter("Bytes written")
-    evicted_files: int = _counter("Files evicted to make room")
-    evicted_bytes: int = _counter("Bytes evicted to make room")
-    refused_full: int = _counter("Files not taken because the cap or the disk was full")
-    disk_full: int = _counter("Writes that ran into a full disk")
-    quarantined: int = _counter("Damaged files moved aside")
-    vanished: int = _counter("Files that were deleted from outside or became unreadable")
-    recreated: int = _counter("Times the chunk directory was recreated after being emptied or deleted")
-    io_errors: int = _counter("Disk operations that failed for a reason other than a full disk")
-    leftovers: int = _counter("Files without a valid name found at start and moved aside")
+    used_bytes: int = gauge("Bytes of files in the chunk directory, including writes in progress")
+    cap_bytes: int = gauge("Capacity of the chunk directory in bytes")
+    files: int = gauge("Files in the chunk directory")
+    leases: int = gauge("Active read leases on files")
+    read_bytes: int = counter("Bytes of files mapped for reading")
+    written_bytes: int = counter("Bytes written")
+    evicted_files: int = counter("Files evicted to make room")
+    evicted_bytes: int = counter("Bytes evicted to make room")
+    refused_full: int = counter("Writes refused because the directory or the disk was full")
+    disk_full: int = counter("Writes that ran into a full disk")
+    quarantined: int = counter("Corrupt files moved to quarantine")
+    vanished: int = counter("Files that were deleted from outside or became unreadable")
+    recreated: int = counter("Times the chunk directory was recreated after being emptied or deleted")
+    io_errors: int = counter("Disk operations that failed for a reason other than a full disk")
+    leftovers: int = counter("Files with invalid names quarantined at startup")
 
 
 class SsdTier:
-    """The SSD tier.
+    """A `Tier` in a local directory, whose contents survive worker restarts.
 
     Args:
-        cap: bytes of object files, those being written included.
-        keep_free: bytes of the file system left to others.
-        reload_ms: what bringing back a file of so many bytes from elsewhere would cost; ranks evictions.
-        on_removed: told of each file that is no longer there (evicted, quarantined, vanished, removed).
-        rest_s: after a full disk, how long no file is taken.
+        root: The directory. It is created if necessary.
+        cap: Capacity in bytes, including writes in progress.
+        keep_free: Bytes of the file system to leave free for other users.
+        reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
+        on_removed: Called after a file is evicted, quarantined, removed or lost. It runs on the calling thread,
+            outside the tier's lock.
+        full_cooldown_s: How long writes are refused after one fails on a full disk.
 
-    Raises DirectoryError, DirectoryInUseError.
+    Raises:
+        DirectoryError: If the directory is not writable or another process is using it.
     """
 
     kind = TierKind.SSD
@@ -95,27 +89,27 @@ class SsdTier:
         *,
         cap: int,
         keep_free: int = 0,
-        reload_ms: Callable[[int], float] = _RELOAD.predict_ms,
+        reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
         on_removed: Callable[[ObjectKey], None] = lambda key: None,
-        rest_s: float = 10.0,
+        full_cooldown_s: float = 10.0,
     ) -> None:
         self._files = DirectoryFiles(root)
         self._index = CacheIndex(cap, reload_ms)
-        self._keep_free, self._on_removed, self._rest_s = keep_free, on_removed, rest_s
-        self.meter = CostMeter(_GUESS)
+        self._keep_free, self._on_removed, self._full_cooldown_s = keep_free, on_removed, full_cooldown_s
+        self.meter = CostMeter(_INITIAL_COST)
         self._lock = threading.Lock()
-        self._written = threading.Condition(self._lock)
+        self._write_finished = threading.Condition(self._lock)
         self._writing: set[ObjectKey] = set()
-        self._resting_until = 0.0
+        self._cooldown_until = 0.0
         self._next_warning = 0.0
         self._closed = False
         self.counts = SsdCounts(cap_bytes=cap)
-        self._load()
+        self._index_existing_files()
 
     @property
     def volume_id(self) -> str:
-        """The directory's UUID."""
-        return self._files.node
+        """The directory's UUID, under which the catalog records its replicas."""
+        return self._files.volume_id
 
     @property
     def used(self) -> int:
@@ -127,27 +121,27 @@ class SsdTier:
         return self._index.cap
 
     def objects(self) -> tuple[ObjectKey, ...]:
-        """Every object there now."""
+        """Return the keys of all stored objects."""
         with self._lock:
             return tuple(entry.key for entry in self._index)
 
-    def find(self, fingerprint: str, owner: str, node: str, group: str) -> tuple[ObjectKey, ...]:
-        """The objects of one group of one chunk, whoever computed them."""
+    def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
+        """Return the keys stored for one layer group of a chunk, with any content id."""
         with self._lock:
-            return self._index.of_node(fingerprint, owner, node, group)
+            return self._index.find(fingerprint, owner, chunk_hash, group)
 
-    def _load(self) -> None:
-        found = sorted(self._files.scan(), key=lambda file: file.modified_ns)
-        for file in found:
+    def _index_existing_files(self) -> None:
+        files = sorted(self._files.scan(), key=lambda file: file.modified_ns)
+        for file in files:
             if file.key is None:
                 self.counts.leftovers += 1
-                self._files.set_aside(file.path, "unknown")
+                self._files.quarantine(file.path, "unknown")
             else:
                 self._index.add(file.key, file.size)
         with self._lock:
-            gone = self._evict_down_to(self.cap)
-        self._tell(gone)
-        self._gauge()
+            removed = self._evict_down_to(self.cap)
+        self._notify_removed(removed)
+        self._update_gauges()
 
     def _recover(self) -> None:
         """Forget files that were deleted from outside, and recreate the directory if necessary.
@@ -167,10 +161,10 @@ class SsdTier:
                     entry = self._index.get(key)
                     if entry is not None and not self._files.exists(key):
                         lost.append(entry)
-                        if self._index.take_out(entry):
-                            self._index.gone(entry)
+                        if self._index.remove(entry):
+                            self._index.free(entry)
                 self.counts.vanished += len(lost)
-                self._gauge()
+                self._update_gauges()
                 if not self._files.intact():
                     self._files.recreate()
                     self.counts.recreated += 1
@@ -183,40 +177,38 @@ class SsdTier:
                 f"chunk directory {root} cannot be recreated ({error})", remedy="check the disk"
             ) from error
         finally:
-            self._tell(lost)
+            self._notify_removed(lost)
 
     def _note_io_error(self, error: Exception) -> None:
         """Count a disk error. A broken disk fails every operation, so the warning is rate-limited."""
         self.counts.io_errors += 1
         if (now := time.monotonic()) >= self._next_warning:
-            self._next_warning = now + _WARN_EVERY_S
+            self._next_warning = now + _WARNING_INTERVAL_S
             _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
 
-    # ---------------------------------------------------------------------------------------------------------- reading
-
     def probe(self, size: int = 8 << 20) -> None:
-        """Measures the medium itself, past the page cache. Raises OSError; leaves nothing behind."""
+        """Measure disk read speed on a temporary file, bypassing the page cache. May raise `OSError`."""
         path = self._files.write_temporary([memoryview(os.urandom(size))])
         try:
-            drop_cached(path)
+            drop_page_cache(path)
             started = time.monotonic()
-            read_through(path, 4096)
-            first = time.monotonic()
-            read_through(path, size)
-            self.meter.observe(4096, (first - started) * 1e3)
-            self.meter.observe(size, (time.monotonic() - first) * 1e3)
+            read_and_discard(path, 4096)
+            first_block_done = time.monotonic()
+            read_and_discard(path, size)
+            self.meter.observe(4096, (first_block_done - started) * 1e3)
+            self.meter.observe(size, (time.monotonic() - first_block_done) * 1e3)
         finally:
             path.unlink(missing_ok=True)
 
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """See `Tier.get`. The bytes are a mapping of the file; a file that was cut short is returned as it is."""
+        """Lease and memory-map an object's file. Verification, not this method, detects a truncated file."""
         if abort is not None and abort.is_set():
-            raise AbortedError(f"reading {key.text} was aborted", remedy="nobody waits for it")
+            raise AbortedError(f"read of {key.text} was cancelled")
         with self._lock:
             self._check_open()
             entry = self._index.get(key)
             if entry is None:
-                raise MissingObjectError(f"{key.text} is not in the chunk directory", remedy="take another source")
+                raise MissingObjectError(f"{key.text} is not in the chunk directory", remedy="try another tier")
             self._index.lease(entry)
             self.counts.leases += 1
         try:
@@ -229,143 +221,146 @@ class SsdTier:
                 self._note_io_error(error)
             self._release(entry, vanished=True)
             raise MissingObjectError(
-                f"{key.text} cannot be opened ({error.strerror})", remedy="take another source"
+                f"{key.text} cannot be opened ({error.strerror})", remedy="try another tier"
             ) from error
         self.counts.read_bytes += mapped.data.nbytes
         if abort is not None:
             abort.add_received(mapped.data.nbytes)
-        return _Leased(self, entry, mapped)
+        return _LeasedFile(self, entry, mapped)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """See `Tier.stat`."""
+        """Return the object's size from the index, or None if it is not stored."""
         with self._lock:
             self._check_open()
             entry = self._index.get(key)
             return None if entry is None else StoredObject(entry.size)
 
     def _release(self, entry: Entry, *, vanished: bool = False) -> None:
-        gone = False
+        newly_removed = False
         with self._lock:
             self.counts.leases -= 1
-            if vanished and not entry.doomed:
+            if vanished and not entry.removed:
                 self.counts.vanished += 1
-                self._index.take_out(entry)
-                gone = True
+                self._index.remove(entry)
+                newly_removed = True
             if self._index.release(entry):
-                self._drop(entry)
-        if gone:
-            self._tell([entry])
-
-    # ---------------------------------------------------------------------------------------------------------- writing
+                self._free(entry)
+        if newly_removed:
+            self._notify_removed([entry])
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """See `Tier.put`. Returns after the file and its folder are synced."""
+        """Write an object unless it is already stored. Return after the file and its folders are synced."""
         size = size_of(parts)
         if not self._files.intact() or (
             self.stat(key, timeout_s=timeout_s) is not None and not self._files.exists(key)
         ):
             self._recover()
         with self._lock:
-            if not self._written.wait_for(lambda: key not in self._writing, timeout_s):
+            if not self._write_finished.wait_for(lambda: key not in self._writing, timeout_s):
                 raise TierTimeoutError(f"{key.text} is being written by another thread", remedy="check the disk")
             self._check_open()
             entry = self._index.get(key)
             if entry is not None:
                 return StoredObject(entry.size)
-            gone, refused = self._reserve(key, size)
-        self._tell(gone)
-        if refused is not None:
-            raise refused
+            removed, refusal = self._reserve(key, size)
+        self._notify_removed(removed)
+        if refusal is not None:
+            raise refusal
         try:
             temporary = self._files.write_temporary(parts)
         except OSError as error:
             self._abandon(key, size)
-            raise self._write_failed(key, size, error) from error
+            raise self._handle_write_error(key, size, error) from error
         except BaseException:
             self._abandon(key, size)
             raise
         try:
             with self._lock:
                 self._check_open()
-                changed = self._files.publish(temporary, key)
+                changed_folders = self._files.publish(temporary, key)
                 self._unreserve(key, size)
                 self._index.add(key, size)
                 self.counts.written_bytes += size
-                self._gauge()
+                self._update_gauges()
         except BaseException as error:
             with suppress(OSError):
                 temporary.unlink()
             self._abandon(key, size)
             if isinstance(error, OSError):
-                raise self._write_failed(key, size, error) from error
+                raise self._handle_write_error(key, size, error) from error
             raise
         try:
-            for folder in changed:
+            for folder in changed_folders:
                 sync_folder(folder)
         except OSError as error:
             self.remove(key, timeout_s=timeout_s)
-            raise self._write_failed(key, size, error) from error
+            raise self._handle_write_error(key, size, error) from error
         return StoredObject(size, created=True)
 
     def _reserve(self, key: ObjectKey, size: int) -> tuple[list[Entry], DirectoryError | TierFullError | None]:
-        """Takes room for a file, evicting others, which are returned; or says why there is none."""
-        if time.monotonic() < self._resting_until or size > self.cap:
-            why = "it exceeds the cap" if size > self.cap else "the disk was full a moment ago"
-            return [], self._refused(key, size, why)
-        gone = self._evict_down_to(self.cap - size)
+        """Reserve space for a write, evicting files as needed.
+
+        Returns:
+            The evicted entries, and an error if the reservation failed. The caller raises that error after it has
+            released the lock and reported the evictions.
+        """
+        if time.monotonic() < self._cooldown_until or size > self.cap:
+            reason = "it exceeds the cap" if size > self.cap else "writes are paused after a full disk"
+            return [], self._full_error(key, size, reason)
+        removed = self._evict_down_to(self.cap - size)
         try:
-            while (lacking := not self._disk_has(size)) and (entry := self._index.victim()) is not None:
+            while (disk_full := not self._disk_has_room(size)) and (entry := self._index.pop_victim()) is not None:
                 self._evict(entry)
-                gone.append(entry)
+                removed.append(entry)
         except OSError as error:
-            return gone, self._unwritable(key, error)
-        if lacking or self.used + size > self.cap:
-            self._gauge()
-            return gone, self._refused(key, size, "nothing more can be evicted")
+            return removed, self._io_error(key, error)
+        if disk_full or self.used + size > self.cap:
+            self._update_gauges()
+            return removed, self._full_error(key, size, "nothing more can be evicted")
         self._index.reserve(size)
         self._writing.add(key)
-        self._gauge()
-        return gone, None
+        self._update_gauges()
+        return removed, None
 
-    def _disk_has(self, size: int) -> bool:
-        """Whether the file system has room for one more file: what is reserved will take its room too."""
+    def _disk_has_room(self, size: int) -> bool:
+        """Return whether the file system can take `size` bytes on top of the writes in progress."""
         return self._files.free_bytes() - self._index.reserved - size >= self._keep_free
 
     def _evict_down_to(self, limit: int) -> list[Entry]:
-        gone: list[Entry] = []
-        while self.used > limit and (entry := self._index.victim()) is not None:
+        removed: list[Entry] = []
+        while self.used > limit and (entry := self._index.pop_victim()) is not None:
             self._evict(entry)
-            gone.append(entry)
-        return gone
+            removed.append(entry)
+        return removed
 
     def _evict(self, entry: Entry) -> None:
         self.counts.evicted_files += 1
         self.counts.evicted_bytes += entry.size
-        self._drop(entry)
+        self._free(entry)
 
-    def _refused(self, key: ObjectKey, size: int, why: str) -> TierFullError:
+    def _full_error(self, key: ObjectKey, size: int, reason: str) -> TierFullError:
         self.counts.refused_full += 1
         return TierFullError(
-            f"chunk directory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used): {why}",
+            f"chunk directory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used): {reason}",
             remedy="raise the directory's cap, or free disk space",
         )
 
-    def _unwritable(self, key: ObjectKey, error: OSError) -> DirectoryError:
+    def _io_error(self, key: ObjectKey, error: OSError) -> DirectoryError:
         self._note_io_error(error)
         return DirectoryError(f"{key.text} cannot be written ({error.strerror})", remedy="check the disk")
 
-    def _write_failed(self, key: ObjectKey, size: int, error: OSError) -> DirectoryError | TierFullError:
+    def _handle_write_error(self, key: ObjectKey, size: int, error: OSError) -> DirectoryError | TierFullError:
         if error.errno not in _FULL_ERRORS:
-            return self._unwritable(key, error)
+            return self._io_error(key, error)
         with self._lock:
             self.counts.disk_full += 1
-            self._resting_until = time.monotonic() + self._rest_s
-            # What the disk lacks is about this file: give it back from our own, so that others can go on.
-            gone = self._evict_down_to(max(0, self.used - size))
-            self._gauge()
-            refused = self._refused(key, size, f"{error.strerror}")
-        self._tell(gone)
-        return refused
+            self._cooldown_until = time.monotonic() + self._full_cooldown_s
+            # Free about as much as this write needed, so that other users of the disk can continue.
+            removed = self._evict_down_to(max(0, self.used - size))
+            self._update_gauges()
+            refusal = self._full_error(key, size, f"{error.strerror}")
+        self._notify_removed(removed)
+        return refusal
 
     def _abandon(self, key: ObjectKey, size: int) -> None:
         with self._lock:
@@ -374,69 +369,67 @@ class SsdTier:
     def _unreserve(self, key: ObjectKey, size: int) -> None:
         if key in self._writing:
             self._writing.discard(key)
-            self._written.notify_all()
+            self._write_finished.notify_all()
             self._index.unreserve(size)
-            self._gauge()
-
-    # --------------------------------------------------------------------------------------------------------- removing
+            self._update_gauges()
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """See `Tier.remove`: a file that is being read goes with its last lease."""
+        """Remove an object. A leased file is deleted when its last lease ends."""
         with self._lock:
             self._check_open()
             entry = self._index.get(key)
             if entry is None:
                 return
-            if self._index.take_out(entry):
-                self._drop(entry)
-            self._gauge()
-        self._tell([entry])
+            if self._index.remove(entry):
+                self._free(entry)
+            self._update_gauges()
+        self._notify_removed([entry])
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Moves a damaged file to the quarantine. Those who read it at this moment keep their mapping."""
+        """Quarantine a corrupt file. Current readers keep their mappings."""
         with self._lock:
             entry = self._index.get(key)
             if entry is None:
                 return
             self.counts.quarantined += 1
-            if self._index.take_out(entry):
-                self._index.gone(entry)
-            self._files.set_aside(self._files.path(key), error.reason)
-            self._gauge()
-        self._tell([entry])
+            if self._index.remove(entry):
+                self._index.free(entry)
+            self._files.quarantine(self._files.path(key), error.reason)
+            self._update_gauges()
+        self._notify_removed([entry])
 
-    def _drop(self, entry: Entry) -> None:
-        """Unlinks a file that was taken out. A newer file may lie under the same key: then that one stays."""
+    def _free(self, entry: Entry) -> None:
+        """Delete a removed entry's file, unless the key has been written again since."""
         if entry.key not in self._index and not self._closed:
             try:
                 self._files.unlink(entry.key)
             except OSError as error:
                 self._note_io_error(error)
-        self._index.gone(entry)
-        self._gauge()
+        self._index.free(entry)
+        self._update_gauges()
 
-    def _tell(self, gone: list[Entry]) -> None:
-        for entry in gone:
+    def _notify_removed(self, entries: list[Entry]) -> None:
+        for entry in entries:
             self._on_removed(entry.key)
 
-    def _gauge(self) -> None:
+    def _update_gauges(self) -> None:
         self.counts.used_bytes, self.counts.files = self.used, len(self._index)
 
     def _check_open(self) -> None:
         if self._closed:
-            raise TierClosedError(f"chunk directory {self._files.root} is closed", remedy="open it again")
+            raise TierClosedError(f"chunk directory {self._files.root} is closed")
 
     def close(self) -> None:
-        """Gives the directory to the next process. Bytes held stay mapped until released."""
+        """Unlock the directory. Leased files stay mapped until they are released."""
         with self._lock:
             self._closed = True
         self._files.close()
 
 
-class _Leased:
-    """A mapped file under a lease."""
+class _LeasedFile:
+    """An `ObjectBuffer` that protects a mapped file from eviction until it is released."""
 
-    def __init__(self, directory: SsdTier, entry: Entry, mapped: Mapped) -> None:
+    def __init__(self, directory: SsdTier, entry: Entry, mapped: MappedFile) -> None:
         self._directory, self._entry, self._mapped = directory, entry, mapped
         self._released = threading.Lock()
 
@@ -446,10 +439,10 @@ class _Leased:
 
     @property
     def verified(self) -> bool:
-        return self._entry.verified == self._mapped.identity
+        return self._entry.verified_stamp == self._mapped.stamp
 
     def mark_verified(self) -> None:
-        self._entry.verified = self._mapped.identity
+        self._entry.verified_stamp = self._mapped.stamp
 
     def release(self) -> None:
         if self._released.acquire(blocking=False):

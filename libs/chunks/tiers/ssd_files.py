@@ -1,13 +1,13 @@
-"""The system calls of a chunk directory, and nothing that decides.
+"""File system operations of the SSD tier. Capacity and eviction decisions are in `ssd`.
 
-    <directory>/node         its UUID, made once: replica facts name the directory by it
-    <directory>/lock         held (flock) by the one process that uses the directory
-    <directory>/tmp/         files being written; emptied at start
-    <directory>/quarantine/  damaged files, the newest few, for somebody to look at
-    <directory>/v1/…         objects, the path below the directory being the object's key
+    <directory>/node         the volume id, a UUID that identifies this directory in the catalog
+    <directory>/lock         locked with flock by the process that uses the directory
+    <directory>/tmp/         files being written; emptied at startup
+    <directory>/quarantine/  the most recent corrupt files, kept for inspection
+    <directory>/v1/...       the objects; each relative path is an object key
 
-A file is written below tmp, synced, renamed into place, and then the folders whose entries changed are synced: after a
-crash there is either no file or the whole of it, and it stays.
+A file is written in tmp/, synced and renamed into place, and then the changed folders are synced. A crash therefore
+leaves either the complete file or no file.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from pathlib import Path
 
 from libs.chunks.errors import DirectoryError, DirectoryInUseError
 from libs.chunks.tiers.base import Parts
-from libs.chunks.tiers.cache_index import Identity
+from libs.chunks.tiers.cache_index import ChangeStamp
 from libs.continuation.errors import IdentityError
 from libs.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 
-_MOST_PARTS = 512  # below IOV_MAX (1024)
-_QUARANTINE_KEEP = 16
+_MAX_WRITEV_PARTS = 512  # Stays below IOV_MAX, which is 1024.
+_MAX_QUARANTINED_FILES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class FoundFile:
-    """A file met at start; `key` None: its path is no key."""
+class ScannedFile:
+    """A file found at startup. `key` is None if its path is not a valid object key."""
 
     path: Path
     key: ObjectKey | None
@@ -42,15 +42,15 @@ class FoundFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Mapped:
-    """A file's bytes in place (a private mapping: writable for array libraries, yet nothing reaches the file)."""
+class MappedFile:
+    """A copy-on-write mapping of a file. Tensor libraries need writable memory, but writes never reach the disk."""
 
     map: mmap.mmap | None
     data: memoryview
-    identity: Identity
+    stamp: ChangeStamp
 
     def close(self) -> None:
-        """Unmaps, or leaves that to the last array that still looks at the bytes."""
+        """Unmap the file. If an array still references it, it is unmapped when that array is freed."""
         with suppress(BufferError):
             self.data.release()
             if self.map is not None:
@@ -58,18 +58,20 @@ class Mapped:
 
 
 class DirectoryFiles:
-    """Opens (making it if need be) and locks a chunk directory.
+    """An exclusively locked chunk directory, created if necessary.
 
-    Raises DirectoryError, DirectoryInUseError.
+    Raises:
+        DirectoryInUseError: If another process holds the lock.
+        DirectoryError: If the directory is not writable.
     """
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self._tmp, self._quarantine = root / "tmp", root / "quarantine"
-        self._lock = -1
+        self._lock_fd = -1
         try:
             self._create_and_lock()
-            self.node = self._node()
+            self.volume_id = self._load_volume_id()
             for leftover in self._tmp.iterdir():
                 leftover.unlink(missing_ok=True)
         except OSError as error:
@@ -90,11 +92,11 @@ class DirectoryFiles:
             OSError: If the directory cannot be written.
         """
         self._create_and_lock()
-        self._write_node(self.node)
+        self._write_volume_id(self.volume_id)
 
     def _holds_lock(self) -> bool:
         try:
-            return os.path.samestat(os.fstat(self._lock), (self.root / "lock").stat())
+            return os.path.samestat(os.fstat(self._lock_fd), (self.root / "lock").stat())
         except OSError:
             return False
 
@@ -110,28 +112,28 @@ class DirectoryFiles:
             os.close(lock)
             raise DirectoryInUseError(
                 f"chunk directory {self.root} is used by another process",
-                remedy="give each worker a directory of its own",
+                remedy="give each worker its own directory",
             ) from None
         self.close()
-        self._lock = lock
+        self._lock_fd = lock
 
     def close(self) -> None:
-        """Gives the lock back. Idempotent."""
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        """Release the directory lock. Idempotent."""
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
 
-    def _node(self) -> str:
+    def _load_volume_id(self) -> str:
         path = self.root / "node"
         try:
             return str(uuid.UUID(path.read_text().strip()))
         except (FileNotFoundError, ValueError):
-            made = str(uuid.uuid4())
-        self._write_node(made)
-        return made
+            volume_id = str(uuid.uuid4())
+        self._write_volume_id(volume_id)
+        return volume_id
 
-    def _write_node(self, node: str) -> None:
-        self.write_temporary([memoryview(node.encode())]).replace(self.root / "node")
+    def _write_volume_id(self, volume_id: str) -> None:
+        self.write_temporary([memoryview(volume_id.encode())]).replace(self.root / "node")
         sync_folder(self.root)
 
     def exists(self, key: ObjectKey) -> bool:
@@ -141,37 +143,37 @@ class DirectoryFiles:
     def path(self, key: ObjectKey) -> Path:
         return self.root / key.text
 
-    def scan(self) -> Iterator[FoundFile]:
-        """Every file below the object folder."""
+    def scan(self) -> Iterator[ScannedFile]:
+        """Yield every file under the objects folder."""
         top = self.root / KEY_VERSION
         for folder, _, names in os.walk(top):
             for name in names:
                 path = Path(folder, name)
                 with suppress(FileNotFoundError):
-                    about = path.stat()
+                    stat = path.stat()
                     try:
                         key: ObjectKey | None = parse_key(path.relative_to(self.root).as_posix())
                     except IdentityError:
                         key = None
-                    yield FoundFile(path, key, about.st_size, about.st_mtime_ns)
+                    yield ScannedFile(path, key, stat.st_size, stat.st_mtime_ns)
 
     def write_temporary(self, parts: Parts) -> Path:
-        """A synced file below tmp. Leaves nothing behind when it fails. Raises OSError."""
+        """Write and sync a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
         path = self._tmp / uuid.uuid4().hex
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             try:
-                write_all(handle, parts)
-                os.fsync(handle)
+                write_all(fd, parts)
+                os.fsync(fd)
             finally:
-                os.close(handle)
+                os.close(fd)
         except BaseException:
             path.unlink(missing_ok=True)
             raise
         return path
 
     def publish(self, temporary: Path, key: ObjectKey) -> list[Path]:
-        """Renames into place; returns the folders to sync, deepest first. Not concurrent with `unlink`."""
+        """Rename a file into place and return the folders to sync, deepest first. Must not overlap with `unlink`."""
         target = self.path(key)
         changed = [target.parent]
         while not changed[-1].exists():
@@ -181,22 +183,22 @@ class DirectoryFiles:
         return changed
 
     def unlink(self, key: ObjectKey) -> None:
-        """Removes the file and the folders it leaves empty. Not concurrent with `publish`."""
+        """Delete a file and any folders that become empty. Must not overlap with `publish`."""
         path = self.path(key)
         path.unlink(missing_ok=True)
         self._prune(path.parent)
 
-    def set_aside(self, path: Path, reason: str) -> None:
-        """Moves a file to the quarantine, of which the newest few are kept; removes it where that fails."""
+    def quarantine(self, path: Path, reason: str) -> None:
+        """Move a file to the quarantine folder and delete the oldest files there. If the move fails, delete it."""
         try:
             path.rename(self._quarantine / f"{reason}-{path.name}")
-            kept = sorted(self._quarantine.iterdir(), key=lambda found: found.stat().st_ctime_ns, reverse=True)
-            for old in kept[_QUARANTINE_KEEP:]:
+            newest_first = sorted(self._quarantine.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
+            for old in newest_first[_MAX_QUARANTINED_FILES:]:
                 old.unlink(missing_ok=True)
         except FileNotFoundError:
             return
         except OSError:
-            with suppress(OSError):  # a damaged file that stays is rejected again after a restart
+            with suppress(OSError):  # If the file stays, it fails verification again after a restart.
                 path.unlink()
         self._prune(path.parent)
 
@@ -206,59 +208,59 @@ class DirectoryFiles:
                 folder.rmdir()
                 folder = folder.parent
 
-    def map(self, key: ObjectKey) -> Mapped:
-        """The file's bytes, read ahead. Raises FileNotFoundError and other OSErrors."""
-        handle = os.open(self.path(key), os.O_RDONLY | os.O_CLOEXEC)
+    def map(self, key: ObjectKey) -> MappedFile:
+        """Memory-map an object's file and start read-ahead. May raise `OSError`."""
+        fd = os.open(self.path(key), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            about = os.fstat(handle)
-            identity = (about.st_ino, about.st_size, about.st_mtime_ns)
-            if about.st_size == 0:
-                return Mapped(None, memoryview(b""), identity)
-            found = mmap.mmap(handle, about.st_size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE)
+            stat = os.fstat(fd)
+            stamp = (stat.st_ino, stat.st_size, stat.st_mtime_ns)
+            if stat.st_size == 0:
+                return MappedFile(None, memoryview(b""), stamp)
+            mapping = mmap.mmap(fd, stat.st_size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE)
         finally:
-            os.close(handle)
-        found.madvise(mmap.MADV_WILLNEED)
-        return Mapped(found, memoryview(found), identity)
+            os.close(fd)
+        mapping.madvise(mmap.MADV_WILLNEED)
+        return MappedFile(mapping, memoryview(mapping), stamp)
 
     def free_bytes(self) -> int:
-        """What the file system would still give to this user."""
-        about = os.statvfs(self.root)
-        return about.f_bavail * about.f_frsize
+        """Return the file system's free space for unprivileged users."""
+        stat = os.statvfs(self.root)
+        return stat.f_bavail * stat.f_frsize
 
 
-def write_all(handle: int, parts: Parts) -> None:
-    """Writes the parts one after the other, in as few calls as the system takes."""
-    rest = [part.cast("B") for part in parts if part.nbytes]
-    while rest:
-        written = os.writev(handle, rest[:_MOST_PARTS])
+def write_all(fd: int, parts: Parts) -> None:
+    """Write all parts with `writev`, continuing after short writes."""
+    remaining = [part.cast("B") for part in parts if part.nbytes]
+    while remaining:
+        written = os.writev(fd, remaining[:_MAX_WRITEV_PARTS])
         while written:
-            if written < rest[0].nbytes:
-                rest[0] = rest[0][written:]
+            if written < remaining[0].nbytes:
+                remaining[0] = remaining[0][written:]
                 break
-            written -= rest.pop(0).nbytes
+            written -= remaining.pop(0).nbytes
 
 
 def sync_folder(folder: Path) -> None:
-    """Makes the folder's entries durable; a folder that is gone (its last file was evicted) needs nothing."""
+    """Make a folder's entries durable. A folder that eviction has just deleted is ignored."""
     with suppress(FileNotFoundError):
-        handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(handle)
+            os.fsync(fd)
         finally:
-            os.close(handle)
+            os.close(fd)
 
 
-def drop_cached(path: Path) -> None:
-    """Asks the system to forget the file's clean pages, so that the next read goes to the medium."""
-    handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+def drop_page_cache(path: Path) -> None:
+    """Evict a file from the page cache, so that the next read reaches the disk."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     finally:
-        os.close(handle)
+        os.close(fd)
 
 
-def read_through(path: Path, size: int) -> None:
-    """Reads the first `size` bytes and forgets them."""
+def read_and_discard(path: Path, size: int) -> None:
+    """Read the first `size` bytes of a file, for timing."""
     with path.open("rb", buffering=0) as file:
         while size > 0 and (read := len(file.read(min(size, 1 << 20)))):
             size -= read

@@ -1,11 +1,6 @@
-"""A peer behind a real socket: the worker's FetchChunk over real tiers, and a client; each on a loop of its own."""
+"""A peer for tests: the worker's real `FetchChunk` handler over real tiers, and a client connected to it."""
 
 from __future__ import annotations
-
-import asyncio
-import threading
-from collections.abc import Coroutine
-from typing import Any
 
 from libs.chunks.tiers.peer import Peer, PeerClient
 from libs.chunks.tiers.ram import RamTier
@@ -16,12 +11,13 @@ from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
 from services.worker.endpoint.fetching import fetch_chunk
 from services.worker.kv_transfer.restore.local_chunks import ServedChunks
+from tests.libs.chunks.background import BackgroundLoop
 
 EPOCH = 7
 
 
 class FetchOnly(worker_pb2_grpc.WorkerServicer):
-    """The part of a worker that peers use."""
+    """A worker servicer that implements only `FetchChunk`."""
 
     def __init__(self, chunks: ServedChunks, epoch: int = EPOCH) -> None:
         self.chunks, self.epoch = chunks, epoch
@@ -31,35 +27,18 @@ class FetchOnly(worker_pb2_grpc.WorkerServicer):
             yield piece
 
 
-class Loop:
-    """An event loop in a thread."""
-
-    def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
-        self._thread.start()
-
-    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(20)
-
-    def close(self) -> None:
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(5)
-        self.loop.close()
-
-
 class ServedPeer:
-    """`peer` is the source; `directory` and `memory` are what it serves."""
+    """Serves `directory` and `memory` on a loopback socket. `peer` is a `Source` that reads from it."""
 
     def __init__(
         self, directory: SsdTier | None, memory: RamTier | None = None, *, streams: int = 8, calls: int = 8
     ) -> None:
         self.directory, self.memory = directory, memory
-        self.there, self.here = Loop(), Loop()
+        self.server_loop, self.client_loop = BackgroundLoop(), BackgroundLoop()
         self._streams, self._calls = streams, calls
-        self.there.run(self._serve())
-        self.here.run(self._dial())
-        self.peer = self.at(self.server.target)
+        self.server_loop.run(self._serve())
+        self.client_loop.run(self._dial())
+        self.peer = self.connect(self.server.target)
 
     async def _serve(self) -> None:
         self.chunks = ServedChunks(self.directory, self.memory, streams=self._streams)
@@ -69,15 +48,15 @@ class ServedPeer:
         await self.server.start()
 
     async def _dial(self) -> None:
-        self.opened: list[str] = []
+        self.dialed: list[str] = []
 
         def dial(address: str):
-            self.opened.append(address)
+            self.dialed.append(address)
             return open_channel(address, Transport())
 
-        self.client = PeerClient(dial, calls=self._calls)
+        self.client = PeerClient(dial, max_calls=self._calls)
 
-    def at(self, address: str, epoch: int = EPOCH) -> Peer:
+    def connect(self, address: str, epoch: int = EPOCH) -> Peer:
         return self.client.peer(address, epoch)
 
     def stop_serving(self) -> None:
@@ -85,10 +64,10 @@ class ServedPeer:
             await self.server.stop(0)
             await self.chunks.aclose()
 
-        self.there.run(stop())
+        self.server_loop.run(stop())
 
     def close(self) -> None:
-        self.here.run(self.client.aclose())
+        self.client_loop.run(self.client.aclose())
         self.stop_serving()
-        self.here.close()
-        self.there.close()
+        self.client_loop.close()
+        self.server_loop.close()

@@ -1,4 +1,4 @@
-"""Real chunk objects of toy size."""
+"""Small, valid KV cache objects for tests."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ ROOT = root(FINGERPRINT, SALT)
 def sample(
     seed: int = 0, *, group: LayerGroup = GROUP, parent: str = ROOT, start: int = 0, tokens: Sequence[int] | None = None
 ) -> tuple[EncodedObject, ExpectedObject]:
-    """An object of random values, and the request that fits it."""
-    draw = np.random.default_rng(seed)
-    ids = list(tokens) if tokens is not None else [int(token) for token in draw.integers(0, 512, 256)]
+    """Return an object with random tensors, and the `ExpectedObject` that matches it."""
+    rng = np.random.default_rng(seed)
+    ids = list(tokens) if tokens is not None else [int(token) for token in rng.integers(0, 512, 256)]
     metadata = ObjectMetadata(FINGERPRINT, parent, node_hash(parent, ids), OWNER, group.name, start, start + len(ids))
     shape = (len(ids), group.kv_heads, group.head_dim)
-    keys, values = ({layer: draw.standard_normal(shape, dtype=np.float32) for layer in group.layers} for _ in range(2))
-    made = encode_object(metadata, group, ids, keys, values)
-    return made, ExpectedObject(metadata, group, made.content_id, ids)
+    keys, values = ({layer: rng.standard_normal(shape, dtype=np.float32) for layer in group.layers} for _ in range(2))
+    encoded = encode_object(metadata, group, ids, keys, values)
+    return encoded, ExpectedObject(metadata, group, encoded.content_id, ids)

@@ -1,4 +1,4 @@
-"""The meter: overlapping reads count once, failures not at all; it finds latency and bandwidth of a known medium."""
+"""`CostMeter` estimates latency and bandwidth from overlapping, failed and noisy reads."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ class Clock:
 def test_overlapping_reads_are_one_busy_period() -> None:
     clock = Clock()
     meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
-    with meter.reading() as one:
+    with meter.reading() as first:
         clock.now = 0.1
-        with meter.reading() as two:
+        with meter.reading() as second:
             clock.now = 0.5
-            two.bytes = 400_000
+            second.bytes = 400_000
         clock.now = 1.0
-        one.bytes = 600_000
-    price = meter.estimate()
-    assert price.samples == 1 and price.bytes_per_ms == pytest.approx(1_000, rel=0.05)
+        first.bytes = 600_000
+    cost = meter.estimate()
+    assert cost.samples == 1 and cost.bytes_per_ms == pytest.approx(1_000, rel=0.05)
 
 
-def test_a_failed_read_says_nothing() -> None:
+def test_failed_read_is_not_a_sample() -> None:
     clock = Clock()
     meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
     with pytest.raises(OSError), meter.reading():
@@ -41,7 +41,7 @@ def test_a_failed_read_says_nothing() -> None:
     assert meter.estimate().samples == 0
 
 
-def test_a_busy_period_without_end_is_measured_all_the_same() -> None:
+def test_continuous_load_is_sampled_periodically() -> None:
     clock = Clock()
     meter = CostMeter(ReadCost(1.0, 1_000.0), clock)
     with meter.reading():
@@ -58,20 +58,20 @@ def test_a_busy_period_without_end_is_measured_all_the_same() -> None:
     rate=st.floats(1e3, 1e6),
     sizes=st.lists(st.integers(1, 10**8), min_size=60, max_size=120),
 )
-def test_it_converges(latency: float, rate: float, sizes: list[int]) -> None:
+def test_estimate_converges(latency: float, rate: float, sizes: list[int]) -> None:
     meter = CostMeter(ReadCost(5.0, 1e5))
     for index, size in enumerate(sizes):
-        wanted = 1 if index % 2 else max(size, int(20 * latency * rate))
-        meter.observe(wanted, latency + wanted / rate)
-    price = meter.estimate()
+        read_size = 1 if index % 2 else max(size, int(20 * latency * rate))
+        meter.observe(read_size, latency + read_size / rate)
+    cost = meter.estimate()
     for size in (1, 10**7):
-        assert price.predict_ms(size) == pytest.approx(latency + size / rate, rel=0.15)
+        assert cost.predict_ms(size) == pytest.approx(latency + size / rate, rel=0.15)
 
 
-def test_what_varies_is_expected_to_take_its_usual_time_and_a_stall_is_not() -> None:
-    draw, meter, found = random.Random(1), CostMeter(ReadCost(5.0, 1e5)), list[float]()
+def test_estimate_tracks_the_typical_time_despite_stalls() -> None:
+    rng, meter, predictions = random.Random(1), CostMeter(ReadCost(5.0, 1e5)), list[float]()
     for number in range(400):
-        taken = (10.0 + 1e6 / 1e5) * draw.lognormvariate(0.0, 0.5)
-        meter.observe(1_000_000, taken * (50 if number % 20 == 0 else 1))
-        found.append(meter.estimate().predict_ms(1_000_000))
-    assert sum(found[50:]) / 350 == pytest.approx(20.0, rel=0.2)
+        duration_ms = (10.0 + 1e6 / 1e5) * rng.lognormvariate(0.0, 0.5)
+        meter.observe(1_000_000, duration_ms * (50 if number % 20 == 0 else 1))
+        predictions.append(meter.estimate().predict_ms(1_000_000))
+    assert sum(predictions[50:]) / 350 == pytest.approx(20.0, rel=0.2)

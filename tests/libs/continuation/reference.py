@@ -1,7 +1,6 @@
-"""A second implementation of the frozen encodings, written from the design and sharing no code with libs.continuation.
+"""An independent, deliberately simple implementation of the frozen encodings.
 
-It is slow and literal on purpose. `vectors` turns the inputs of golden.json into every id, so that golden.json, this
-file and the library are three independent statements of one encoding; a change of any one of them shows.
+It shares no code with `libs.continuation`. The tests compare it with the library and with golden.json.
 """
 
 import hashlib
@@ -10,11 +9,11 @@ import struct
 
 from blake3 import blake3
 
-SPELLING = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
-WIDTH = {"float32": 4, "float16": 2, "bfloat16": 2}
+SAFETENSORS_DTYPE = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
+DTYPE_BYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
 
 
-def h(domain: str, *fields: bytes) -> bytes:
+def derive(domain: str, *fields: bytes) -> bytes:
     message = b"".join(struct.pack("<I", len(field)) + field for field in fields)
     return blake3(message, derive_key_context="segue v1 " + domain).digest()
 
@@ -37,7 +36,7 @@ def weights(tensors: list[dict]) -> bytes:
         fields += [tensor["name"].encode(), tensor["dtype"].encode(), u64(len(tensor["dims"]))]
         fields += [u64(dim) for dim in tensor["dims"]]
         fields.append(bytes.fromhex(tensor["blake3"]))
-    return h("weights", *fields)
+    return derive("weights", *fields)
 
 
 def group_name(layer: dict) -> str:
@@ -58,36 +57,41 @@ def layout(layers: list[dict]) -> list[list]:
 
 
 def chain(root: bytes, tokens: list[int]) -> tuple[list[bytes], list[bytes]]:
-    """Hashes of the full chunks, and of every tail after the last of them."""
+    """Return the hashes of the full chunks, and of every possible tail after them."""
     chunks, parent = [], root
     while len(tokens) >= 256:
-        parent = h("chunk", parent, packed(tokens[:256]))
+        parent = derive("chunk", parent, packed(tokens[:256]))
         chunks.append(parent)
         tokens = tokens[256:]
-    tails = [h("chunk", parent, packed(tokens[:count])) for count in range(16, 256, 16) if count <= len(tokens)]
+    tails = [derive("chunk", parent, packed(tokens[:count])) for count in range(16, 256, 16) if count <= len(tokens)]
     return chunks, tails
 
 
 def tensor_bytes(name: str, nbytes: int) -> bytes:
-    """Values for golden objects: reproducible, different for each tensor."""
+    """Return reproducible tensor contents that differ for each name."""
     return blake3(name.encode()).digest(nbytes)
 
 
 def object_bytes(
     metadata: dict, layers: list[int], kv_heads: int, head_dim: int, dtype: str, tokens: list[int]
 ) -> bytes:
-    nbytes = len(tokens) * kv_heads * head_dim * WIDTH[dtype]
-    state = [
-        (f"{kind}.{layer}", SPELLING[dtype], [len(tokens), kv_heads, head_dim], tensor_bytes(f"{kind}.{layer}", nbytes))
+    nbytes = len(tokens) * kv_heads * head_dim * DTYPE_BYTES[dtype]
+    kv_tensors = [
+        (
+            f"{kind}.{layer}",
+            SAFETENSORS_DTYPE[dtype],
+            [len(tokens), kv_heads, head_dim],
+            tensor_bytes(f"{kind}.{layer}", nbytes),
+        )
         for kind in "kv"
         for layer in layers
     ]
-    state.sort()
+    kv_tensors.sort()
     ids = [("tokens", "I32", [len(tokens)], packed(tokens))]
-    tensors = state + ids if dtype == "float32" else ids + state
+    tensors = kv_tensors + ids if dtype == "float32" else ids + kv_tensors
     header, offset = '{"__metadata__":{"segue":' + json.dumps(compact({"v": 1, **metadata})) + "}", 0
-    for name, spelling, shape, data in tensors:
-        header += f',"{name}":{{"dtype":"{spelling}","shape":{compact(shape)},'
+    for name, stored_dtype, shape, data in tensors:
+        header += f',"{name}":{{"dtype":"{stored_dtype}","shape":{compact(shape)},'
         header += f'"data_offsets":[{offset},{offset + len(data)}]}}'
         offset += len(data)
     header += "}"
@@ -96,16 +100,16 @@ def object_bytes(
 
 
 def vectors(inputs: dict) -> dict:
-    """Every id of the inputs, as golden.json has them."""
+    """Compute every id for the inputs, in the structure of golden.json."""
     tokens = [(7919 * i + 13) % 262144 for i in range(inputs["token_count"])]
     weights_id = weights(inputs["tensors"])
     layout_json = compact(layout(inputs["layers"]))
     arch_json = compact(inputs["arch"])
     fields = (b"weights", weights_id, b"arch", arch_json.encode(), b"layout", layout_json.encode(), b"variant")
-    fingerprint = h("fingerprint", *fields, inputs["variant"].encode())
+    fingerprint = derive("fingerprint", *fields, inputs["variant"].encode())
     salt = blake3(inputs["tenant"].encode(), key=bytes.fromhex(inputs["secret"])).digest()
-    owner = h("owner", salt)[:16]
-    root = h("root", fingerprint, u64(256), salt)
+    owner = derive("owner", salt)[:16]
+    root = derive("root", fingerprint, u64(256), salt)
     chunks, tails = chain(root, tokens)
     objects = {}
     for name, spec in inputs["objects"].items():

@@ -1,4 +1,6 @@
-"""The same names and bytes in every process, whatever seeds its dictionaries and sets."""
+"""Ids and object bytes do not depend on the process or its PYTHONHASHSEED."""
+
+import pytest
 
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
@@ -15,6 +17,7 @@ print(library_vectors(INPUTS) == IDS, content_id(again.to_bytes()), ENCODED.cont
 """
 
 
+@pytest.mark.slow
 def test_equal_across_hash_seeds():
     (output,) = outputs_with_hash_seeds(PROGRAM, ("0", "1", "4242"))
     agrees, again, first = output.split()

@@ -1,6 +1,8 @@
-"""golden.json, the reference and the library state one encoding. A red test here means: every cache would be lost."""
+"""The library and the reference implementation reproduce golden.json. A failure means stored caches would be lost."""
 
+import copy
 import json
+import random
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,7 @@ INPUTS, IDS = GOLDEN["inputs"], GOLDEN["ids"]
 
 
 def library_vectors(inputs: dict) -> dict:
-    """Every id by the library, in the shape of golden.json."""
+    """Compute every id with the library, in the structure of golden.json."""
     tokens = [(7919 * i + 13) % 262144 for i in range(inputs["token_count"])]
     weights = fingerprint.weights(
         fingerprint.TensorIdentity(item["name"], item["dtype"], tuple(item["dims"]), item["blake3"])
@@ -24,9 +26,9 @@ def library_vectors(inputs: dict) -> dict:
     groups = layout.Layout.from_layers(layout.LayerSpec(**layer) for layer in inputs["layers"])
     *parts, revision = inputs["variant"].split(".")
     variant = fingerprint.Variant(*parts, int(revision))
-    print_id = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
+    model_fingerprint = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
     salt = tenancy.salt(inputs["tenant"], bytes.fromhex(inputs["secret"]))
-    root = chain.root(print_id, salt)
+    root = chain.root(model_fingerprint, salt)
     plan = chain.plan(root, tokens)
     encoded = {}
     for name, spec in inputs["objects"].items():
@@ -34,7 +36,7 @@ def library_vectors(inputs: dict) -> dict:
         group = layout.LayerGroup(**shape, layers=tuple(spec["layers"]))
         node = plan.tails()[spec["tokens"] // 16 - 1]
         metadata = ObjectMetadata(
-            print_id, node.parent, node.hash, tenancy.owner(salt), group.name, node.start, node.end
+            model_fingerprint, node.parent, node.hash, tenancy.owner(salt), group.name, node.start, node.end
         )
         nbytes = spec["tokens"] * group.tensor_bytes_per_token
         keys = {layer: reference.tensor_bytes(f"k.{layer}", nbytes) for layer in group.layers}
@@ -51,7 +53,7 @@ def library_vectors(inputs: dict) -> dict:
         "weights": weights,
         "arch_json": fingerprint.canonical_json(inputs["arch"]),
         "layout_json": groups.json,
-        "fingerprint": print_id,
+        "fingerprint": model_fingerprint,
         "salt": salt,
         "owner": tenancy.owner(salt),
         "root": root,
@@ -77,9 +79,27 @@ def test_every_domain_hashes_as_the_reference(domain):
     assert hashing.derive(domain, *fields) == reference.h(domain, *raw)
 
 
-def test_blake3_is_the_published_one():
-    """The modes used here, against BLAKE3's own test vectors (test_vectors.json, input length 0)."""
+def test_blake3_matches_its_official_vectors():
+    """Check the keyed and derive-key modes against BLAKE3's official vectors for empty input."""
     keyed = blake3(b"", key=b"whats the Elvish word for friend").hexdigest()
     assert keyed == "92b2b75604ed3c761f9d6f62392c8a9227ad0ea3f09573e783f1498a4ed60d26"
     derived = blake3(b"", derive_key_context="BLAKE3 2019-12-27 16:29:52 test vectors context").hexdigest()
     assert derived == "2cc39783c223154fea8dfb7c1b1660f2ac2dcbd1c1de8277b0b0dd39b7e50d7d"
+
+
+def test_library_and_reference_agree_on_random_inputs(soak):
+    rng = random.Random(46)
+    roots = {IDS["root"]}
+    for revision in range(2, 1_002 if soak else 62):
+        inputs = copy.deepcopy(INPUTS)
+        inputs["tenant"] = "".join(chr(rng.choice([rng.randrange(33, 127), 0xE9, 0x1F600])) for _ in range(9))
+        inputs["secret"] = rng.randbytes(32).hex()
+        inputs["variant"] = f"cpu.float32.none.eager.linear.{revision}"
+        inputs["arch"] |= {"hidden": rng.randrange(1, 9_000), "eps": rng.random()}
+        inputs["token_count"] += 256 * rng.randrange(4)  # Whole chunks keep the golden objects' tails valid.
+        rng.shuffle(inputs["tensors"])
+
+        ids = library_vectors(inputs)
+        assert ids == reference.vectors(inputs)
+        assert ids["root"] not in roots
+        roots.add(ids["root"])

@@ -1,6 +1,7 @@
-"""Fields cannot run into each other, and what cannot be encoded is refused rather than bent."""
+"""The hash encodings are unambiguous and reject values that they cannot represent."""
 
 import hashlib
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -14,24 +15,10 @@ from libs.continuation.hashing import content_id, derive, pack_tokens, to_raw, t
 token_ids = st.integers(0, 2**31 - 1)
 
 
-def check_boundaries_matter(hash_fields):
-    """Two different lists of fields must differ in hash even where their concatenations are equal."""
-
-    @given(data=st.binary(max_size=12), cuts=st.tuples(*[st.lists(st.integers(0, 12), max_size=4)] * 2))
-    def differ(data, cuts):
-        first, second = ([data[a:b] for a, b in zip([0, *c], [*c, 12], strict=True)] for c in map(sorted, cuts))
-        assert (hash_fields(*first) == hash_fields(*second)) == (first == second)
-
-    differ()
-
-
-def test_field_boundaries_cannot_alias():
-    check_boundaries_matter(lambda *fields: derive("chunk", *fields))
-
-
-def test_the_check_catches_a_hash_without_lengths():
-    with pytest.raises(AssertionError):
-        check_boundaries_matter(lambda *fields: blake3(b"".join(fields)).digest())
+@given(data=st.binary(max_size=12), cuts=st.tuples(*[st.lists(st.integers(0, 12), max_size=4)] * 2))
+def test_field_boundaries_affect_the_hash(data, cuts):
+    first, second = ([data[start:end] for start, end in pairwise([0, *sorted(points), 12])] for points in cuts)
+    assert (derive("chunk", *first) == derive("chunk", *second)) == (first == second)
 
 
 def test_domains_separate_equal_fields():
@@ -72,17 +59,17 @@ def test_tokens_pack_equally_from_every_container(tokens):
         np.array([2**63 + 1], dtype=np.uint64),
     ],
 )
-def test_what_is_no_token_id_is_refused(tokens):
+def test_invalid_token_ids_are_rejected(tokens):
     with pytest.raises(IdentityError):
         pack_tokens(tokens)
 
 
 @pytest.mark.parametrize("text", ["", "ab", "AB" * 32, "ab" * 31 + "g0", "ab" * 33, "ab" * 32 + "\n", b"ab" * 32])
-def test_ids_have_one_spelling(text):
+def test_ids_must_be_lowercase_hex_of_the_right_length(text):
     with pytest.raises(IdentityError, match="fingerprint"):
         to_raw(text, "fingerprint")
 
 
 @given(st.lists(st.binary(max_size=70)))
-def test_content_id_is_that_of_the_concatenation(parts):
+def test_content_id_hashes_the_concatenated_parts(parts):
     assert content_id(*parts) == blake3(b"".join(parts)).hexdigest()

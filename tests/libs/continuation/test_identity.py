@@ -1,4 +1,4 @@
-"""Fingerprint, tenancy and keys: everything that matters changes them, nothing else does."""
+"""Model fingerprints, tenant salts and object keys depend on exactly their documented inputs."""
 
 import dataclasses
 import itertools
@@ -40,7 +40,7 @@ def test_different_tensors_have_different_weights(first, second):
     assert (weights(first) == weights(second)) == (by_name(first) == by_name(second))
 
 
-def test_dims_cannot_pass_for_another_shape():
+def test_shape_affects_the_weights_hash():
     shapes = [(), (6,), (2, 3), (3, 2), (1, 6), (6, 1), (0,), (0, 0)]
     assert len({weights([TensorIdentity("w", "F32", shape, "00" * 32)]) for shape in shapes}) == len(shapes)
 
@@ -54,7 +54,7 @@ def test_dims_cannot_pass_for_another_shape():
         [TensorIdentity("w", "F32", (), "00")],
     ],
 )
-def test_unfit_tensors_are_refused(items):
+def test_invalid_tensors_are_rejected(items):
     with pytest.raises(IdentityError):
         weights(items)
 
@@ -66,7 +66,7 @@ def test_each_part_changes_the_fingerprint():
     assert len({fingerprint(*mix) for mix in mixes}) == 16
 
 
-def test_variant_text_is_resolved():
+def test_variant_rejects_auto_and_malformed_fields():
     assert VARIANT.text == "cpu.float32.none.paged.fp32.1"
     for change in ({"dtype": "auto"}, {"quant": ""}, {"device": "cuda.0"}, {"attention": "Paged"}, {"revision": -1}):
         with pytest.raises(IdentityError):
@@ -80,7 +80,7 @@ def test_canonical_json_ignores_order_and_keeps_types():
 
 
 @pytest.mark.parametrize("value", [{1: 2}, {"a": [{None: 1}]}, float("nan"), [float("inf")], {"a": {1}}, b"a"])
-def test_what_json_would_bend_is_refused(value):
+def test_canonical_json_rejects_lossy_values(value):
     with pytest.raises(IdentityError):
         canonical_json(value)
 
@@ -94,7 +94,7 @@ def test_tenants_have_their_own_salt_and_owner(first, second, secret):
 
 
 @pytest.mark.parametrize(("tenant", "secret"), [("", bytes(32)), ("a", b"short-secret"), ("a", bytes(33))])
-def test_unfit_tenants_and_secrets_are_refused_without_showing_them(tenant, secret):
+def test_invalid_tenant_or_secret_is_rejected_without_leaking_the_secret(tenant, secret):
     with pytest.raises(IdentityError) as caught:
         tenancy.salt(tenant, secret)
     assert "short-secret" not in str(caught.value)
@@ -103,7 +103,7 @@ def test_unfit_tenants_and_secrets_are_refused_without_showing_them(tenant, secr
 KEY = ObjectKey("ab" * 32, "cd" * 16, "ef" * 32, "w512-kv1-d256-float32", "01" * 32)
 
 
-def test_keys_parse_back_and_have_their_prefixes():
+def test_key_round_trip_and_prefixes():
     assert KEY.text == f"v1/{'ab' * 32}/{'cd' * 16}/{'ef' * 32}/w512-kv1-d256-float32/{'01' * 32}.safetensors"
     assert parse_key(KEY.text) == KEY
     for prefix in (
@@ -131,6 +131,6 @@ def test_keys_parse_back_and_have_their_prefixes():
         ("float32/", "float32\n/"),
     ],
 )
-def test_foreign_keys_are_refused(old, new):
+def test_malformed_keys_are_rejected(old, new):
     with pytest.raises(IdentityError):
         parse_key(KEY.text.replace(old, new))

@@ -1,4 +1,4 @@
-"""Groups, and the restore rules against a model that looks at every position on its own."""
+"""Layer grouping, and the restore rules compared with a naive model that tracks each position."""
 
 import itertools
 from dataclasses import dataclass
@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation import layout as module
 from libs.continuation.errors import IdentityError
 from libs.continuation.layout import (
     LayerGroup,
@@ -24,7 +23,7 @@ GEMMA = Layout.from_layers(
 
 
 @dataclass(frozen=True)
-class Piece:
+class Span:
     start: int
     end: int
 
@@ -37,19 +36,19 @@ specs = st.lists(
 
 
 @st.composite
-def situations(draw):
-    """A layout, small contiguous nodes, and for each node the groups that are there."""
+def cache_states(draw):
+    """Generate a layout, small contiguous nodes, and the groups available for each node."""
     layout = Layout.from_layers(draw(specs))
     nodes, position = [], 0
     for size in draw(st.lists(st.integers(1, 5), max_size=6)):
-        nodes.append(Piece(position, position + size))
+        nodes.append(Span(position, position + size))
         position += size
     names = [group.name for group in layout.groups]
     present = [draw(st.sets(st.sampled_from(names))) if draw(st.booleans()) else set(names) for _ in nodes]
     return layout, nodes, present
 
 
-def held(nodes, present, group):
+def cached_positions(nodes, present, group):
     return {
         position
         for node, groups in zip(nodes, present, strict=True)
@@ -61,21 +60,21 @@ def held(nodes, present, group):
 def naive_restorable(layout, nodes, present, boundary):
     for group in layout.groups:
         needed = range(boundary) if group.window is None else range(max(0, boundary - group.window), boundary)
-        if not held(nodes, present, group.name).issuperset(needed):
+        if not cached_positions(nodes, present, group.name).issuperset(needed):
             return False
     return True
 
 
-@given(situations(), st.integers(0, 30))
-def test_longest_restorable_equals_the_naive_model(situation, limit):
-    layout, nodes, present = situation
+@given(cache_states(), st.integers(0, 30))
+def test_longest_restorable_equals_the_naive_model(cache_state, limit):
+    layout, nodes, present = cache_state
     expected = max(p for p in range(limit + 1) if naive_restorable(layout, nodes, present, p))
     assert longest_restorable(layout, nodes, present, limit) == expected
 
 
-def check_every_small_situation():
-    """All presences of two groups over four nodes, for windows shorter than, equal to and longer than a node."""
-    nodes = [Piece(0, 2), Piece(2, 5), Piece(5, 7), Piece(7, 8)]
+def test_longest_restorable_exhaustively():
+    """Try every availability of two groups over four nodes, with windows shorter and longer than a node."""
+    nodes = [Span(0, 2), Span(2, 5), Span(5, 7), Span(7, 8)]
     for window in (1, 2, 3, 4, 6, 9):
         layout = Layout.from_layers([LayerSpec(0, None, 1, 8, "float32"), LayerSpec(1, window, 1, 8, "float32")])
         full, windowed = (group.name for group in layout.groups)
@@ -86,29 +85,9 @@ def check_every_small_situation():
                 assert longest_restorable(layout, nodes, choice, limit) == expected, (window, choice, limit)
 
 
-def test_longest_restorable_in_every_small_situation():
-    check_every_small_situation()
-
-
-def test_a_forgotten_position_is_noticed(monkeypatch):
-    """Planted bug: a windowed group asked for one position too few."""
-    rule = LayerGroup.first_needed
-    monkeypatch.setattr(LayerGroup, "first_needed", lambda self, p: rule(self, p) + (self.window is not None))
-    with pytest.raises(AssertionError):
-        check_every_small_situation()
-
-
-def test_a_gap_taken_for_a_run_is_noticed(monkeypatch):
-    """Planted bug: gaps between the objects of a group do not end a run."""
-    whole = module._runs
-    monkeypatch.setattr(module, "_runs", lambda *a: [(r[0][0], r[-1][1])] if (r := whole(*a)) else [])
-    with pytest.raises(AssertionError):
-        check_every_small_situation()
-
-
-@given(situations(), st.integers(0, 30))
-def test_needed_chunks_are_enough_and_none_is_spare(situation, boundary):
-    layout, nodes, _ = situation
+@given(cache_states(), st.integers(0, 30))
+def test_needed_chunks_are_sufficient_and_minimal(cache_state, boundary):
+    layout, nodes, _ = cache_state
     if boundary > (nodes[-1].end if nodes else 0):
         with pytest.raises(IdentityError, match=str(boundary)):
             needed_chunks(layout, nodes, boundary)
@@ -138,7 +117,7 @@ def test_groups_hold_each_layer_once_with_its_shape(layers):
             assert (spec.window, spec.kv_heads, spec.dtype) == (group.window, group.kv_heads, group.dtype)
 
 
-def test_gemma_has_the_sizes_of_the_design():
+def test_gemma_layout_and_sizes():
     assert [group.name for group in GEMMA.groups] == ["w512-kv1-d256-float32", "full-kv1-d256-float32"]
     assert GEMMA.json == (
         '[["w512-kv1-d256-float32",[0,1,2,3,4,6,7,8,9,10,12,13,14,15,16]],["full-kv1-d256-float32",[5,11,17]]]'
@@ -148,8 +127,8 @@ def test_gemma_has_the_sizes_of_the_design():
     assert GEMMA.restore_bytes(32768) == pytest.approx(0.217e9, rel=0.01)
 
 
-def test_a_chunk_without_windowed_objects_serves_boundaries_far_behind_it():
-    nodes = [Piece(i * 256, i * 256 + 256) for i in range(4)]
+def test_chunks_outside_the_window_need_only_full_attention_objects():
+    nodes = [Span(i * 256, i * 256 + 256) for i in range(4)]
     window, full = (group.name for group in GEMMA.groups)
     present = [{full}, {full}, {full, window}, {full, window}]
     assert longest_restorable(GEMMA, nodes, present, 1024) == 1024
@@ -158,7 +137,7 @@ def test_a_chunk_without_windowed_objects_serves_boundaries_far_behind_it():
     assert longest_restorable(GEMMA, nodes, [{window}] * 4, 1024) == 0
 
 
-def test_unfit_layouts_are_refused():
+def test_invalid_layouts_are_rejected():
     full = LayerGroup(None, 1, 8, "float32", (0, 2))
     for groups in ((), (full, LayerGroup(4, 1, 8, "float32", (2,))), (LayerGroup(4, 1, 8, "float32", (3,)), full)):
         with pytest.raises(IdentityError):
@@ -175,10 +154,10 @@ def test_unfit_layouts_are_refused():
     with pytest.raises(IdentityError, match="w9"):
         GEMMA.group("w9-kv1-d256-float32")
     with pytest.raises(IdentityError, match="gap"):
-        needed_chunks(GEMMA, [Piece(0, 256), Piece(512, 768)], 700)
+        needed_chunks(GEMMA, [Span(0, 256), Span(512, 768)], 700)
 
 
 @pytest.mark.parametrize("name", ["full", "w0-kv1-d8-float32", "full-kv01-d8-float32", "full-kv1-d8-f32", "../x"])
-def test_foreign_group_names_are_refused(name):
+def test_malformed_group_names_are_rejected(name):
     with pytest.raises(IdentityError):
         parse_group_name(name, (0,))

@@ -1,7 +1,6 @@
-"""A service for the tests, run as a process of its own: `python -m tests.libs.service.sample --help`.
+"""A minimal service that the lifecycle tests run as a subprocess.
 
-It speaks the health service alone and says on stdout what it lives through, one word a line. SAMPLE_FAULT plants a
-fault.
+It prints one line per lifecycle event to stdout. The variable SAMPLE_FAULT selects a fault to inject.
 """
 
 from __future__ import annotations
@@ -14,10 +13,11 @@ import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
+from libs.counters import counter
 from libs.service.errors import StartError
 from libs.service.lifecycle import Service, main
 from libs.service.metrics import Metrics
@@ -26,37 +26,37 @@ from libs.supervision import spawn
 
 
 class SampleSettings(ServiceSettings):
-    """A service without work."""
+    """Settings of the sample service."""
 
     service: ClassVar[str] = "sample"
 
 
 @dataclass
 class Counters:
-    seen: int = field(default=0, metadata={"help": "Requests seen"})
+    seen: int = counter("Requests seen")
 
 
-def say(word: str) -> None:
-    sys.stdout.write(word + "\n")
+def report(event: str) -> None:
+    sys.stdout.write(event + "\n")
     sys.stdout.flush()
 
 
 @asynccontextmanager
 async def resource(name: str) -> AsyncIterator[None]:
-    say(f"open-{name}")
+    report(f"open-{name}")
     try:
         yield
     finally:
-        say(f"close-{name}")
+        report(f"close-{name}")
 
 
 async def background(fault: str) -> None:
     try:
         if fault == "crash":
-            raise ValueError("planted")
+            raise ValueError("injected")
         await asyncio.Event().wait()
     finally:
-        say("task-end")
+        report("task-end")
 
 
 def crash(fault: str) -> None:
@@ -71,7 +71,7 @@ def crash(fault: str) -> None:
 
 
 def register(_servicer: object, _server: object) -> None:
-    """Only a name for health: there is no method to serve."""
+    """Register no methods. The service exists only so that its health can be checked."""
 
 
 async def build(settings: SampleSettings, service: Service) -> None:
@@ -80,31 +80,31 @@ async def build(settings: SampleSettings, service: Service) -> None:
     await service.enter(resource("second"))
     service.metrics.export("", Counters(seen=3))
 
-    async def drain(within: float) -> None:
-        say(f"walked-{any(one is service for one in gc.get_objects())}")
-        say(f"drain-{within:.0f}")
+    async def drain(timeout_s: float) -> None:
+        report(f"gc-tracked-{any(tracked is service for tracked in gc.get_objects())}")
+        report(f"drain-{timeout_s:.0f}")
         if fault == "stuck-drain":
             await asyncio.Event().wait()
         if fault.startswith("crash-"):
             reader, writer = await asyncio.open_connection("127.0.0.1", service.metrics.port)
             writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
-            say(f"readyz-{(await reader.read()).split()[1].decode()}")
+            report(f"readyz-{(await reader.read()).split()[1].decode()}")
             writer.close()
-        say("drained")
+        report("drained")
 
     service.on_drain(drain)
     service.add(None, register, "test.Sample")
     port = await service.start()
-    say(f"port-{port}")
+    report(f"port-{port}")
     if fault == "start-error":
-        raise StartError("no coffee", remedy="make some")
+        raise StartError("model not found", remedy="check the path")
     if fault == "not-ready":
-        await service.set_ready("no tea yet")
+        await service.set_ready("loading")
     if fault == "slow-start":
         await asyncio.Event().wait()
     service.spawn(background(fault), "sample work")
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, crash, fault)
-    say(f"metrics-{service.metrics.port}")
+    report(f"metrics-{service.metrics.port}")
 
 
 if __name__ == "__main__":

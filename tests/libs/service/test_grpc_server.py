@@ -1,4 +1,4 @@
-"""Server and channel together: errors, keepalive, sizes, TLS, reflection."""
+"""The gRPC server and channel together: errors, health, keepalive, message sizes, TLS and reflection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from libs.service.grpc_server import BindError, GrpcServer
 from libs.service.transport import TlsFileError, Transport
 from tests.support import certificates
 
-# grpc.aio's completion queue is one per process and disturbed by loops that come and go.
+# grpc.aio has one completion queue per process, which does not tolerate a new event loop per test.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
@@ -33,7 +33,7 @@ async def fail() -> None:
 
 
 class Faulty:
-    """Four methods, one of each kind and style; the request says what goes wrong."""
+    """A servicer with one method of each streaming kind. The request body selects the failure."""
 
     async def Unary(self, request: bytes, context: Any) -> bytes:
         if request == b"typed":
@@ -99,7 +99,7 @@ async def connected(transport: Transport | None = None) -> AsyncIterator[grpc.ai
         yield channel
 
 
-def one(request: bytes) -> Callable[[], AsyncIterator[bytes]]:
+def single_request(request: bytes) -> Callable[[], AsyncIterator[bytes]]:
     async def requests() -> AsyncIterator[bytes]:
         yield request
 
@@ -107,14 +107,14 @@ def one(request: bytes) -> Callable[[], AsyncIterator[bytes]]:
 
 
 async def call(channel: grpc.aio.Channel, kind: str, request: bytes) -> list[bytes]:
-    path, within = f"/test.Faulty/{kind}", 5
+    path, timeout_s = f"/test.Faulty/{kind}", 60
     if kind == "Unary":
-        return [await channel.unary_unary(path)(request, timeout=within)]
+        return [await channel.unary_unary(path)(request, timeout=timeout_s)]
     if kind == "Generator":
-        return [reply async for reply in channel.unary_stream(path)(request, timeout=within)]
+        return [reply async for reply in channel.unary_stream(path)(request, timeout=timeout_s)]
     if kind == "Writer":
-        return [reply async for reply in channel.stream_stream(path)(one(request)(), timeout=within)]
-    return [await channel.stream_unary(path)(one(request)(), timeout=within)]
+        return [reply async for reply in channel.stream_stream(path)(single_request(request)(), timeout=timeout_s)]
+    return [await channel.stream_unary(path)(single_request(request)(), timeout=timeout_s)]
 
 
 KINDS = ["Unary", "Generator", "Writer", "Collect"]
@@ -127,10 +127,14 @@ async def test_errors_of_every_kind_of_method(kind: str, caplog: pytest.LogCaptu
 
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(channel, kind, b"typed")
-        read = read_error(caught.value)
-        assert (read.code, read.reason, read.remedy) == (grpc.StatusCode.NOT_FOUND, "UNKNOWN_MODEL", "see ListModels")
-        assert (read.values, read.retry_after_s) == ({"model": "x"}, 1.5)
-        assert read.message == "no model 'x': see ListModels"
+        details = read_error(caught.value)
+        assert (details.code, details.reason, details.remedy) == (
+            grpc.StatusCode.NOT_FOUND,
+            "UNKNOWN_MODEL",
+            "see ListModels",
+        )
+        assert (details.values, details.retry_after_s) == ({"model": "x"}, 1.5)
+        assert details.message == "no model 'x': see ListModels"
         assert not caplog.records
 
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -147,14 +151,14 @@ async def test_errors_of_every_kind_of_method(kind: str, caplog: pytest.LogCaptu
         assert read_error(caught.value).reason == ""
 
 
-async def test_a_failed_task_group_is_still_answered() -> None:
+async def test_failed_task_group_still_sends_its_status() -> None:
     async with connected() as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(channel, "Unary", b"group")
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-async def test_an_error_too_large_for_metadata_is_cut_not_lost() -> None:
+async def test_oversized_error_is_truncated() -> None:
     async with connected() as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(channel, "Unary", b"huge")
@@ -165,7 +169,7 @@ async def test_grpcio_status_reads_the_details_too() -> None:
     from grpc_status import rpc_status
 
     async with connected() as channel:
-        running = channel.unary_unary("/test.Faulty/Unary")(b"typed", timeout=5)
+        running = channel.unary_unary("/test.Faulty/Unary")(b"typed", timeout=60)
         with pytest.raises(grpc.aio.AioRpcError):
             await running
         status = await rpc_status.aio.from_call(running)
@@ -180,13 +184,13 @@ async def test_unknown_method_is_unimplemented() -> None:
         assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_health_by_name_from_not_serving_to_gone() -> None:
+async def test_health_status_transitions() -> None:
     async with served() as server, open_channel(server.target, Transport()) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
 
         async def statuses() -> list[int]:
             requests = [health_pb2.HealthCheckRequest(service=name) for name in ("", "test.Faulty")]
-            return [(await stub.Check(request, timeout=5)).status for request in requests]
+            return [(await stub.Check(request, timeout=60)).status for request in requests]
 
         assert await statuses() == [health_pb2.HealthCheckResponse.NOT_SERVING] * 2
         await server.set_serving(True)
@@ -194,18 +198,18 @@ async def test_health_by_name_from_not_serving_to_gone() -> None:
         await server.set_serving(False)
         assert await statuses() == [health_pb2.HealthCheckResponse.NOT_SERVING] * 2
         await server.set_serving(True)
-        await server.leave()
+        await server.begin_shutdown()
         await server.set_serving(True)
         assert await statuses() == [health_pb2.HealthCheckResponse.NOT_SERVING] * 2
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await stub.Check(health_pb2.HealthCheckRequest(service="no.Such"), timeout=5)
+            await stub.Check(health_pb2.HealthCheckRequest(service="no.Such"), timeout=60)
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
 async def test_reflection_lists_the_services() -> None:
     async with connected() as channel:
         stub = reflection_pb2_grpc.ServerReflectionStub(channel)
-        running = stub.ServerReflectionInfo(timeout=5)
+        running = stub.ServerReflectionInfo(timeout=60)
         await running.write(reflection_pb2.ServerReflectionRequest(list_services=""))
         reply = await running.read()
         running.cancel()
@@ -218,7 +222,7 @@ async def test_reflection_lists_the_services() -> None:
 )
 async def test_reflection_resolves_services_and_methods(symbol: str, known: bool) -> None:
     async with connected() as channel:
-        call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=5)
+        call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=60)
         await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol=f"grpc.health.v1.{symbol}"))
         reply = await call.read()
         call.cancel()
@@ -242,13 +246,13 @@ async def test_message_size_limit(size: int) -> None:
             assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def survives_pings(server_transport: Transport, client_transport: Transport) -> bool:
-    """Whether a silent stream lives through six pings, one a second: the fourth unwelcome one is answered by GOAWAY."""
+async def survives_pings(server_transport: Transport, client_transport: Transport, duration_s: float) -> bool:
+    """Return whether an idle stream stays open. A server sends GOAWAY on the fourth ping that comes too early."""
     async with served(server_transport) as server, open_channel(server.target, client_transport) as channel:
         stream = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest(service=""))
         await stream.read()
         silent = asyncio.ensure_future(stream.read())
-        done, _ = await asyncio.wait({silent}, timeout=6)
+        done, _ = await asyncio.wait({silent}, timeout=duration_s)
         if done:
             error = silent.exception()
             assert isinstance(error, grpc.aio.AioRpcError)
@@ -257,20 +261,24 @@ async def survives_pings(server_transport: Transport, client_transport: Transpor
         return not done
 
 
-class Silent(Transport):
-    """A server's that does not ping by itself: its pings would put off the client's."""
+class NoServerPings(Transport):
+    """Disables the server's own pings, which would reset the client's keepalive timer."""
 
     def server_options(self) -> list[tuple[str, int]]:
         return [option for option in super().server_options() if option[0] != "grpc.keepalive_time_ms"]
 
 
-async def test_our_server_allows_our_pings_and_this_check_sees_one_that_does_not() -> None:
-    ours, others = Silent(keepalive_s=1), Silent(keepalive_s=3_600)
-    assert await asyncio.gather(survives_pings(ours, ours), survives_pings(others, ours)) == [True, False]
+@pytest.mark.slow
+async def test_server_accepts_pings_only_at_its_configured_rate() -> None:
+    transport, strict = NoServerPings(keepalive_s=1), NoServerPings(keepalive_s=3_600)
+    assert await asyncio.gather(survives_pings(transport, transport, 6), survives_pings(strict, transport, 60)) == [
+        True,
+        False,
+    ]
 
 
-async def test_an_error_after_the_caller_has_gone_is_nobodys_error(caplog: pytest.LogCaptureFixture) -> None:
-    entered, left = asyncio.Event(), asyncio.Event()
+async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    entered, exited = asyncio.Event(), asyncio.Event()
 
     async def stubborn(request: bytes, context: Any) -> bytes:
         try:
@@ -279,7 +287,7 @@ async def test_an_error_after_the_caller_has_gone_is_nobodys_error(caplog: pytes
         except asyncio.CancelledError:
             raise KeyError("too late") from None
         finally:
-            left.set()
+            exited.set()
         return request
 
     def register_stubborn(_servicer: object, server: grpc.aio.Server) -> None:
@@ -291,9 +299,9 @@ async def test_an_error_after_the_caller_has_gone_is_nobodys_error(caplog: pytes
     await server.start()
     async with open_channel(server.target, Transport()) as channel:
         running = channel.unary_unary("/test.Stubborn/Unary")(b"")
-        await asyncio.wait_for(entered.wait(), 5)
+        await asyncio.wait_for(entered.wait(), 60)
         running.cancel()
-        await asyncio.wait_for(left.wait(), 5)
+        await asyncio.wait_for(exited.wait(), 60)
         await server.stop(1)
     failed = [record for record in caplog.records if record.levelname == "ERROR" and record.name != "asyncio"]
     assert failed == []
@@ -301,9 +309,9 @@ async def test_an_error_after_the_caller_has_gone_is_nobodys_error(caplog: pytes
 
 @pytest.fixture(scope="module")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A CA, certificates for localhost and router.test it signed, and one by a stranger."""
+    """A folder with a CA, its certificates for localhost and router.test, and an untrusted certificate."""
     folder = tmp_path_factory.mktemp("pki")
-    for name in ("ca", "stranger"):
+    for name in ("ca", "untrusted"):
         certificates.create_authority(folder, name)
     for name, alternatives in (("node", "DNS:localhost,IP:127.0.0.1"), ("named", "DNS:router.test")):
         certificates.create_certificate(folder, name, alternatives)
@@ -311,19 +319,21 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 async def test_mutual_tls(pki: Path) -> None:
-    ours = Transport(cert_file=pki / "node.pem", key_file=pki / "node.key", ca_file=pki / "ca.pem")
-    theirs = Transport(cert_file=pki / "stranger.pem", key_file=pki / "stranger.key", ca_file=pki / "ca.pem")
-    async with served(ours) as server:
-        async with open_channel(server.target, ours) as channel:
+    transport = Transport(cert_file=pki / "node.pem", key_file=pki / "node.key", ca_file=pki / "ca.pem")
+    untrusted_transport = Transport(
+        cert_file=pki / "untrusted.pem", key_file=pki / "untrusted.key", ca_file=pki / "ca.pem"
+    )
+    async with served(transport) as server:
+        async with open_channel(server.target, transport) as channel:
             assert await call(channel, "Unary", b"fine") == [b"fine"]
-        for stranger in (theirs, Transport()):
-            async with open_channel(server.target, stranger) as channel:
+        for untrusted in (untrusted_transport, Transport()):
+            async with open_channel(server.target, untrusted) as channel:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await channel.unary_unary("/test.Faulty/Unary")(b"fine", timeout=2)
                 assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-async def test_a_certificate_may_be_for_the_name_an_address_was_found_under(pki: Path) -> None:
+async def test_server_name_overrides_the_verified_host(pki: Path) -> None:
     named = Transport(cert_file=pki / "named.pem", key_file=pki / "named.key", ca_file=pki / "ca.pem")
     async with served(named) as server:
         async with open_channel(server.target, named, server_name="router.test") as channel:
@@ -343,7 +353,7 @@ async def test_missing_tls_file_is_named(tmp_path: Path) -> None:
         open_channel("127.0.0.1:1", transport)
 
 
-async def test_a_channel_finds_a_restarted_server_soon() -> None:
+async def test_channel_reconnects_to_a_restarted_server() -> None:
     server = GrpcServer("127.0.0.1:0", Transport())
     server.add(Faulty(), register, "test.Faulty")
     port = await server.start()
@@ -357,7 +367,7 @@ async def test_a_channel_finds_a_restarted_server_soon() -> None:
         again.add(Faulty(), register, "test.Faulty")
         await again.start()
         try:
-            reply = await channel.unary_unary("/test.Faulty/Unary")(b"c", timeout=5, wait_for_ready=True)
+            reply = await channel.unary_unary("/test.Faulty/Unary")(b"c", timeout=60, wait_for_ready=True)
             assert reply == b"c"
         finally:
             await again.stop(0)

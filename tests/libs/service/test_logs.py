@@ -1,4 +1,4 @@
-"""A log line: machine-readable, with its trace, and without what a log must not hold."""
+"""Log formatting, trace ids and redaction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from libs.service import logs
 
 
 @pytest.fixture(autouse=True)
-def untouched_root() -> Iterator[None]:
+def restore_root_logger() -> Iterator[None]:
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
@@ -23,14 +23,14 @@ def untouched_root() -> Iterator[None]:
     root.setLevel(level)
 
 
-def written(level: str = "info", style: str = "json") -> io.StringIO:
+def capture_logs(level: str = "info", style: str = "json") -> io.StringIO:
     stream = io.StringIO()
     logs.configure("router", level, "json" if style == "json" else "console", stream)
     return stream
 
 
 def test_json_line_with_fields_and_trace() -> None:
-    stream = written()
+    stream = capture_logs()
     span = NonRecordingSpan(SpanContext(0xABC, 0xDEF, is_remote=False, trace_flags=TraceFlags(1)))
     with trace.use_span(span):
         logs.get_logger("x").info("worker lost", worker="w-1", epoch=7, ratio=0.5, level="odd")
@@ -48,8 +48,8 @@ def test_json_line_with_fields_and_trace() -> None:
 
 
 @pytest.mark.parametrize("style", ["json", "console"])
-def test_what_is_withheld(style: str) -> None:
-    stream = written(style=style)
+def test_sensitive_data_is_redacted(style: str) -> None:
+    stream = capture_logs(style=style)
     log = logs.get_logger("x")
     log.info("request", tenant="acme", token_ids=[1, 2], prompt="my diary", api_key="k-123", prompt_tokens=12)
     log.info("call with Bearer abcdef123456 and sk-abcdef123456", header="Bearer zyxwvu98765")
@@ -65,15 +65,15 @@ def test_what_is_withheld(style: str) -> None:
     assert "ValueError: refused: Bearer [withheld]" in text
 
 
-def test_one_event_is_one_json_line_whatever_it_holds() -> None:
-    stream = written()
+def test_newlines_do_not_split_a_json_record() -> None:
+    stream = capture_logs()
     logs.get_logger("x").info("text\nwith lines %s %d", other="a\nb", odd={"x": object()})
     logging.getLogger("y").info("args %s", "given\n")
     assert len([json.loads(line) for line in stream.getvalue().splitlines()]) == 2
 
 
-def test_level() -> None:
-    stream = written("warning")
+def test_records_below_the_level_are_dropped() -> None:
+    stream = capture_logs("warning")
     logs.get_logger("x").info("not this")
     logs.get_logger("x").warning("but this")
     assert [json.loads(line)["event"] for line in stream.getvalue().splitlines()] == ["but this"]

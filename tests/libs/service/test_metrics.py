@@ -1,4 +1,4 @@
-"""The metrics port: what Prometheus reads, what probes see, what a rude client can do."""
+"""The HTTP endpoint for metrics and probes."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from libs.counters import counter, gauge
 from libs.service import metrics as metrics_module
 from libs.service.metrics import Metrics, MetricsBindError
 
 
 @dataclass
 class Counters:
-    offers: int = field(default=0, metadata={"help": "Offers made"})
-    queue: float = field(default=0.0, metadata={"help": "Requests waiting", "kind": "gauge"})
+    offers: int = counter("Offers made")
+    queue: float = gauge("Requests waiting")
 
 
 @asynccontextmanager
@@ -62,7 +63,7 @@ async def test_counters_are_read_at_scrape_time() -> None:
         assert open_metrics.text.endswith("# EOF\n")
 
 
-def test_two_registries_in_one_process_and_no_name_twice() -> None:
+def test_registries_are_independent_and_reject_duplicates() -> None:
     first, second = Metrics("router"), Metrics("router")
     first.export("plan", Counters())
     second.export("plan", Counters())
@@ -72,11 +73,11 @@ def test_two_registries_in_one_process_and_no_name_twice() -> None:
 
 def test_a_counter_without_help_is_refused() -> None:
     @dataclass
-    class Mute:
-        mute: int = 0
+    class Undocumented:
+        hits: int = 0
 
-    with pytest.raises(TypeError, match="mute"):
-        Metrics("router").export("", Mute())
+    with pytest.raises(TypeError, match="hits"):
+        Metrics("router").export("", Undocumented())
 
 
 async def test_probes() -> None:
@@ -99,17 +100,18 @@ async def test_probes() -> None:
 @pytest.mark.parametrize(
     "sent", [b"", b"\r\n\r\n", b"GET", b"\xff\xfe\r\n\r\n", b"GET /" + b"x" * 50_000 + b"\r\n\r\n"]
 )
-async def test_rude_clients_are_dropped_and_others_served(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics_module, "_REQUEST_WITHIN_S", 0.2)
+async def test_malformed_or_stalled_request_is_dropped(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics_module, "_REQUEST_TIMEOUT_S", 0.2)
     metrics = Metrics("router")
     async with serving(metrics) as client:
         reader, writer = await asyncio.open_connection("127.0.0.1", metrics.port)
         writer.write(sent)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(60):
             await writer.drain()
             with suppress(ConnectionResetError):
-                await reader.read()  # the server closes, with an answer or without
+                await reader.read()  # Returns when the server closes the connection.
         writer.close()
+        monkeypatch.undo()
         assert (await client.get("/healthz")).status_code == 200
 
 

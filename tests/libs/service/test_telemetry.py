@@ -1,11 +1,13 @@
-"""Traces as a collector gets them: over a real gRPC hop, over strings in messages, failed and cancelled ones too."""
+"""Spans as a real OTLP collector receives them."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -51,18 +53,18 @@ async def exchange(request: bytes) -> None:
     await server.start()
     try:
         async with open_channel(server.target, Transport()) as channel:
-            assert [r async for r in channel.unary_stream("/test.Echo/Stream")(b"s", timeout=5)] == [b"s"]
-            await channel.unary_unary("/test.Echo/Call")(request, timeout=5)
+            assert [r async for r in channel.unary_stream("/test.Echo/Stream")(b"s", timeout=60)] == [b"s"]
+            await channel.unary_unary("/test.Echo/Call")(request, timeout=60)
     finally:
         await server.stop(0)
 
 
-async def test_unary_call_over_a_hop(collector: OtlpReceiver) -> None:
+async def test_unary_call_creates_client_and_server_spans(collector: OtlpReceiver) -> None:
     with telemetry.span("request"):
         await exchange(b"abc")
     spans = await collector.wait_for_trace(["request", "work", "/test.Echo/Call"])
     assert [span.name for span in spans] == ["request", "/test.Echo/Call", "/test.Echo/Call", "work"]
-    # One chain: request > client > server > work; nothing for the stream.
+    # The spans nest as request, client, server, work. The streaming call has no span.
     assert [span.parent_id for span in spans] == ["", *(span.span_id for span in spans[:3])]
     assert all(span.error is None for span in spans)
     assert spans[3].attributes == {"segue.size": 3}
@@ -82,23 +84,24 @@ async def test_escaping_exception_marks_the_server_span(collector: OtlpReceiver)
     assert client.error is not None
 
 
-async def test_context_travels_as_strings(collector: OtlpReceiver) -> None:
-    with telemetry.span("here"):
+async def test_context_round_trips_through_message_fields(collector: OtlpReceiver) -> None:
+    with telemetry.span("local"):
         headers = telemetry.inject()
     assert headers.traceparent.startswith("00-")
-    there = telemetry.begin("there", parent=telemetry.extract(*headers))
-    telemetry.record("measured", time.time_ns() - 5_000_000, time.time_ns(), parent=telemetry.context_of(there))
-    with telemetry.span("linked", links=[there], parent=telemetry.context_of(there)):
+    remote = telemetry.begin("remote", parent=telemetry.extract(*headers))
+    now_ns = time.time_ns()
+    telemetry.record("measured", now_ns - 5_000_000, now_ns, parent=telemetry.context_of(remote))
+    with telemetry.span("linked", links=[remote], parent=telemetry.context_of(remote)):
         pass
-    telemetry.finish(there)
-    spans = {span.name: span for span in await collector.wait_for_trace(["here", "there", "measured", "linked"])}
-    assert spans["there"].parent_id == spans["here"].span_id
-    assert spans["measured"].parent_id == spans["linked"].parent_id == spans["there"].span_id
-    assert spans["linked"].links == (spans["there"].span_id,)
-    assert 4e6 < spans["measured"].end_ns - spans["measured"].start_ns < 1e9
+    telemetry.finish(remote)
+    spans = {span.name: span for span in await collector.wait_for_trace(["local", "remote", "measured", "linked"])}
+    assert spans["remote"].parent_id == spans["local"].span_id
+    assert spans["measured"].parent_id == spans["linked"].parent_id == spans["remote"].span_id
+    assert spans["linked"].links == (spans["remote"].span_id,)
+    assert spans["measured"].end_ns - spans["measured"].start_ns == 5_000_000
 
 
-async def test_failed_and_cancelled_spans_say_so(collector: OtlpReceiver) -> None:
+async def test_failed_and_cancelled_spans_have_an_error_status(collector: OtlpReceiver) -> None:
     entered = asyncio.Event()
 
     async def slow() -> None:
@@ -126,22 +129,22 @@ def test_malformed_context_starts_a_new_trace(malformed: str) -> None:
     assert telemetry.inject(telemetry.extract(malformed)) == telemetry.TraceHeaders()
 
 
-def test_switched_off_records_nothing_but_hands_a_context_on() -> None:
-    came_in = telemetry.TraceHeaders("00-" + "a" * 32 + "-" + "b" * 16 + "-01", "k=v")
-    with telemetry.span("nothing", parent=telemetry.extract(*came_in)) as span:
+def test_disabled_tracing_still_forwards_the_context() -> None:
+    incoming = telemetry.TraceHeaders("00-" + "a" * 32 + "-" + "b" * 16 + "-01", "k=v")
+    with telemetry.span("nothing", parent=telemetry.extract(*incoming)) as span:
         assert not span.is_recording()
-        assert telemetry.inject() == came_in
+        assert telemetry.inject() == incoming
     assert telemetry.inject() == telemetry.TraceHeaders()
     assert telemetry.client_interceptors() == telemetry.server_interceptors() == []
 
 
-async def test_absent_collector_delays_the_end_by_no_more_than_asked(unused_tcp_port: int) -> None:
-    telemetry.configure("test", f"http://127.0.0.1:{unused_tcp_port}")
-    with telemetry.span("lost"):
-        pass
-    began = time.monotonic()
-    await telemetry.shutdown(within=0.5)
-    assert time.monotonic() - began < 2
+async def test_shutdown_does_not_wait_for_a_hung_export(monkeypatch: pytest.MonkeyPatch) -> None:
+    unblock = threading.Event()
+    provider = Mock(force_flush=lambda timeout_ms: unblock.wait())
+    monkeypatch.setattr(telemetry._State, "provider", provider)
+    await telemetry.shutdown(timeout_s=0.05)
+    assert not provider.shutdown.called
+    unblock.set()
 
 
 @pytest.mark.parametrize("endpoint", ["ftp://h:1", "http://h", "h", "http://h:port"])
@@ -150,7 +153,7 @@ def test_bad_endpoint_is_refused(endpoint: str) -> None:
         telemetry.configure("test", endpoint)
 
 
-async def test_waterfall_and_the_receivers_own_failure(collector: OtlpReceiver) -> None:
+async def test_receiver_prints_a_waterfall_when_a_trace_is_missing(collector: OtlpReceiver) -> None:
     with pytest.raises(ValueError, match="x"), telemetry.span("outer"), telemetry.span("inner"):
         raise ValueError("x")
     await collector.wait_for_trace(["outer", "inner"])

@@ -39,23 +39,27 @@ def delete_objects(root: Path) -> None:
 def test_a_wiped_directory_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, wipe: Callable[[Path], None], read_first: bool
 ) -> None:
-    gone: list[ObjectKey] = []
-    with closing(SsdTier(tmp_path, cap=1 << 30, on_removed=gone.append)) as directory:
+    removed_keys: list[ObjectKey] = []
+    with closing(SsdTier(tmp_path, cap=1 << 30, on_removed=removed_keys.append)) as directory:
         old = [put(directory, seed) for seed in range(3)]
         held = directory.get(old[0], 0, timeout_s=5)
         wipe(tmp_path)
         if read_first:
             with pytest.raises(MissingObjectError):
                 directory.get(old[1], 0, timeout_s=5)
-            assert gone == old
+            assert removed_keys == old
         new = {put(directory, 0), put(directory, 3)}
         held.release()  # must not remove the new file with the same key
-        assert gone == old and set(directory.objects()) == new
+        assert removed_keys == old and set(directory.objects()) == new
         assert len(caplog.records) == 1 and str(tmp_path) in caplog.text
         with pytest.raises(DirectoryInUseError):
             SsdTier(tmp_path, cap=1 << 30)
     with closing(SsdTier(tmp_path, cap=1 << 30)) as restarted:
-        assert (restarted.node, restarted.used, set(restarted.objects())) == (directory.node, directory.used, new)
+        assert (restarted.volume_id, restarted.used, set(restarted.objects())) == (
+            directory.volume_id,
+            directory.used,
+            new,
+        )
 
 
 def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> None:
@@ -64,7 +68,7 @@ def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> N
         with closing(SsdTier(tmp_path, cap=1 << 30)) as other:
             with pytest.raises(DirectoryError, match="another process"):
                 put(directory, 0)
-            assert (tmp_path / "node").read_text() == other.node
+            assert (tmp_path / "node").read_text() == other.volume_id
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,287 @@
+"""The object store tier against a real S3 server, with network faults injected by a proxy."""
+
+from __future__ import annotations
+
+import io
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from libs.chunks.errors import (
+    AbortedError,
+    AccessRefusedError,
+    MissingBucketError,
+    SizeMismatchError,
+    TierError,
+    TierTimeoutError,
+    UnreachableError,
+)
+from libs.chunks.tiers.base import Transfer
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.verification import open_verified
+from libs.continuation.keys import ObjectKey
+from libs.continuation.layout import LayerGroup
+from libs.s3.client import S3Client, S3Config
+from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
+from tests.libs.chunks.samples import sample
+from tests.support.fault_proxy import Direction
+
+DOWN = frozenset({Direction.DOWN})
+# Objects of this group are just over 1 MiB.
+LARGE = LayerGroup(None, 1, 64, "float32", tuple(range(8)))
+
+
+@pytest.fixture
+def link(s3_server) -> Iterator[FaultyLink]:
+    instance = FaultyLink(s3_server.endpoint)
+    yield instance
+    instance.close()
+
+
+@pytest.fixture
+def proxied(link: FaultyLink, bucket: S3Config) -> Iterator[ObjectStoreTier]:
+    """A tier behind the proxy. Its stall timeout never fires, so only a call's deadline can end a wait."""
+    instance = ObjectStoreTier(
+        replace(bucket, endpoint=link.proxy.address), range_bytes=256 << 10, stall_timeout_s=NEVER_S
+    )
+    yield instance
+    instance.close()
+
+
+@pytest.fixture
+def large(store: ObjectStoreTier):
+    encoded, expected = sample(time.monotonic_ns(), group=LARGE)
+    store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    return encoded, expected
+
+
+def test_parallel_ranges_form_the_object(proxied: ObjectStoreTier, large) -> None:
+    encoded, expected = large
+    opened = open_verified(proxied, expected, timeout_s=TIMEOUT_S)
+    assert bytes(opened.view.data) == encoded.to_bytes()
+    opened.release()
+
+
+def test_connections_reset_on_accept(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: setattr(proxy, "refuse", True))
+    link.apply(lambda proxy: proxy.reset())
+    with pytest.raises(UnreachableError):
+        open_verified(proxied, large[1], timeout_s=TIMEOUT_S)
+
+
+def test_connection_refused(bucket: S3Config, large) -> None:
+    store = ObjectStoreTier(replace(bucket, endpoint="127.0.0.1:9"), stall_timeout_s=NEVER_S)
+    with pytest.raises(UnreachableError):
+        store.wait_until_reachable(0.3)
+    with pytest.raises(UnreachableError):
+        open_verified(store, large[1], timeout_s=TIMEOUT_S)
+    store.close()
+
+
+def test_unresponsive_store_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
+    with pytest.raises(TierTimeoutError):
+        open_verified(proxied, large[1], timeout_s=0.3)
+    assert proxied.counts.slow >= 1
+
+
+def test_slow_link_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: proxy.delay(30.0, DOWN))
+    with pytest.raises(TierTimeoutError):
+        open_verified(proxied, large[1], timeout_s=0.4)
+
+
+def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: proxy.cut_after(100_000, DOWN))
+
+    class HealDuringBackoff(Transfer):
+        def wait(self, timeout: float | None = None) -> bool:
+            link.apply(lambda proxy: proxy.heal())
+            return False
+
+    opened = open_verified(proxied, large[1], timeout_s=TIMEOUT_S, abort=HealDuringBackoff())
+    assert bytes(opened.view.data) == large[0].to_bytes() and proxied.counts.retried >= 1
+    opened.release()
+
+
+def test_retries_are_limited(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: proxy.cut_after(1_000, DOWN))
+    with pytest.raises(UnreachableError):
+        open_verified(proxied, large[1], timeout_s=TIMEOUT_S)
+
+
+def test_reads_work_again_after_an_outage(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
+    link.apply(lambda proxy: proxy.blackhole())
+    with pytest.raises(TierTimeoutError):
+        open_verified(proxied, large[1], timeout_s=0.3)
+    link.apply(lambda proxy: proxy.heal())
+    link.apply(lambda proxy: proxy.reset())
+    open_verified(proxied, large[1], timeout_s=TIMEOUT_S).release()
+
+
+def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> None:
+    class CancelAfterFirstBlock(Transfer):
+        def add_received(self, count: int) -> None:
+            super().add_received(count)
+            self.set()
+
+    transfer = CancelAfterFirstBlock()
+    with pytest.raises(AbortedError):
+        open_verified(store, large[1], timeout_s=NEVER_S, abort=transfer)
+    assert 0 < transfer.received_bytes < large[0].size
+
+
+def test_stalled_read_fails_before_the_deadline(link: FaultyLink, bucket: S3Config, large) -> None:
+    link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
+    store = ObjectStoreTier(replace(bucket, endpoint=link.proxy.address), stall_timeout_s=0.1)
+    with closing(store), pytest.raises(TierTimeoutError):
+        open_verified(store, large[1], timeout_s=NEVER_S)
+    assert (store.counts.retried, store.counts.slow) == (3, 1)
+
+
+def test_wrong_secret(bucket: S3Config, large) -> None:
+    store = ObjectStoreTier(replace(bucket, secret_key="wrong" * 8))
+    for work in (
+        store.check,
+        lambda: open_verified(store, large[1], timeout_s=TIMEOUT_S),
+        lambda: store.put(sample(5)[0].key, sample(5)[0].parts, timeout_s=TIMEOUT_S),
+    ):
+        with pytest.raises(AccessRefusedError, match="secret key"):
+            work()
+    store.close()
+
+
+def test_missing_bucket(bucket: S3Config) -> None:
+    store = ObjectStoreTier(replace(bucket, bucket="no-such-bucket"))
+    with pytest.raises(MissingBucketError, match="no-such-bucket"):
+        store.check()
+    store.close()
+
+
+def test_secrets_are_not_shown(bucket: S3Config) -> None:
+    assert bucket.secret_key not in repr(bucket)
+
+
+def test_read_of_a_wrong_sized_object_fails(store: ObjectStoreTier, raw_client) -> None:
+    encoded, expected = sample(time.monotonic_ns())
+    raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(b"something else"), 14)
+    with pytest.raises(SizeMismatchError):
+        open_verified(store, expected, timeout_s=TIMEOUT_S)
+
+
+@pytest.mark.parametrize("leftover", [b"", b"something else"])
+def test_put_overwrites_a_wrong_sized_object(store: ObjectStoreTier, raw_client, leftover: bytes) -> None:
+    """Some stores keep an empty object when a writer dies, which must not block the key forever."""
+    encoded, expected = sample(time.monotonic_ns())
+    raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(leftover), len(leftover))
+    before = store.counts.replaced
+    stored = store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    assert not stored.created and stored.size == encoded.size and store.counts.replaced == before + 1
+    opened = open_verified(store, expected, timeout_s=TIMEOUT_S)
+    assert bytes(opened.view.data) == encoded.to_bytes()
+    opened.release()
+    assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).etag == stored.etag
+    assert store.counts.replaced == before + 1
+
+
+def test_put_is_idempotent_after_a_lost_response(
+    link: FaultyLink, proxied: ObjectStoreTier, store: ObjectStoreTier
+) -> None:
+    encoded, _ = sample(time.monotonic_ns())
+    link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
+    with pytest.raises(TierTimeoutError):
+        proxied.put(encoded.key, encoded.parts, timeout_s=1.0)
+    wait_until(lambda: store.stat(encoded.key, timeout_s=TIMEOUT_S))
+    link.apply(lambda proxy: proxy.heal())
+    link.apply(lambda proxy: proxy.reset())
+    again = proxied.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    assert not again.created and again.size == encoded.size and again.etag
+
+
+@pytest.mark.parametrize("size", [1, 4095, 256 << 10, (256 << 10) + 1, 1_000_003])
+def test_range_reads_of_any_size(proxied: ObjectStoreTier, raw_client, size: int) -> None:
+    key = ObjectKey("ab" * 32, "cd" * 16, "ef" * 32, "full-kv1-d4-float32", f"{size:064x}")
+    data = np.random.default_rng(size).bytes(size)
+    raw_client.put_object(proxied.bucket, key.text, io.BytesIO(data), size)
+    assert bytes(proxied.get(key, size, timeout_s=TIMEOUT_S).data) == data
+
+
+# Objects of this group are 14 MiB, or three parts.
+HUGE = LayerGroup(None, 1, 256, "float32", tuple(range(28)))
+
+
+@pytest.fixture(scope="module")
+def huge():
+    return sample(time.monotonic_ns(), group=HUGE)
+
+
+@pytest.fixture
+def multipart(link: FaultyLink, bucket: S3Config) -> Iterator[ObjectStoreTier]:
+    """A tier behind the proxy that writes in parts of 5 MiB."""
+    instance = ObjectStoreTier(
+        replace(bucket, endpoint=link.proxy.address), part_bytes=5 << 20, stall_timeout_s=NEVER_S
+    )
+    yield instance
+    instance.close()
+
+
+def unfinished_uploads(bucket: S3Config, key: ObjectKey) -> int:
+    with closing(S3Client(bucket, connections=1, timeout_s=TIMEOUT_S)) as client:
+        return len(client.list_uploads(key.text)[0])
+
+
+def test_multipart_put_is_skipped_if_the_object_exists(multipart: ObjectStoreTier, raw_client, bucket, huge) -> None:
+    encoded, expected = huge
+    multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
+    first = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    assert first.created and first.etag.endswith("-3") and not again.created and again.etag == first.etag
+    opened = open_verified(multipart, expected, timeout_s=TIMEOUT_S)
+    assert bytes(opened.view.data) == encoded.to_bytes()
+    opened.release()
+    assert unfinished_uploads(bucket, encoded.key) == 0
+
+
+def test_multipart_put_overwrites_a_wrong_sized_object(multipart: ObjectStoreTier, raw_client, bucket, huge) -> None:
+    encoded, expected = huge
+    raw_client.put_object(multipart.bucket, encoded.key.text, io.BytesIO(b""), 0)
+    assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).size == encoded.size
+    open_verified(multipart, expected, timeout_s=TIMEOUT_S).release()
+    assert unfinished_uploads(bucket, encoded.key) == 0
+
+
+def test_exactly_one_concurrent_multipart_put_creates_the_object(
+    multipart: ObjectStoreTier, raw_client, bucket, huge
+) -> None:
+    encoded, expected = huge
+    multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
+    results = []
+    threads = [
+        threading.Thread(target=lambda: results.append(multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)))
+        for _ in range(3)
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert [result.created for result in results].count(True) == 1 and len(results) == 3
+    open_verified(multipart, expected, timeout_s=TIMEOUT_S).release()
+    assert unfinished_uploads(bucket, encoded.key) == 0
+
+
+def test_failed_multipart_put_leaves_no_object(
+    link: FaultyLink, multipart: ObjectStoreTier, raw_client, bucket, huge
+) -> None:
+    encoded, _ = huge
+    multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
+    link.apply(lambda proxy: proxy.cut_after(1_000_000, frozenset({Direction.UP})))
+    with pytest.raises(TierError):
+        multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    link.apply(lambda proxy: proxy.heal())
+    assert multipart.stat(encoded.key, timeout_s=TIMEOUT_S) is None
+    assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).created

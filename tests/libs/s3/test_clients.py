@@ -1,0 +1,128 @@
+"""Both S3 clients against a real server. These tests run every function in `libs.s3.minio_private`."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import ANY, Mock
+
+import pytest
+from minio import Minio
+
+from libs.s3.async_client import AsyncS3Client
+from libs.s3.client import ObjectStat, S3Client, S3Config, Upload
+from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
+
+
+@pytest.fixture
+def config(s3_server) -> S3Config:
+    return S3Config(s3_server.endpoint, f"test-{uuid.uuid4().hex}", s3_server.access_key, s3_server.secret_key)
+
+
+@pytest.fixture
+def client(config: S3Config) -> Iterator[S3Client]:
+    """A client for a new, empty bucket."""
+    with closing(S3Client(config, connections=2, timeout_s=60)) as client:
+        client.ensure_bucket(create=True)
+        yield client
+
+
+@pytest.fixture
+async def async_client(config: S3Config, client: S3Client) -> AsyncIterator[AsyncS3Client]:
+    async_client = AsyncS3Client(config, timeout_s=60)
+    yield async_client
+    await async_client.close()
+
+
+async def test_write_read_and_remove(async_client: AsyncS3Client) -> None:
+    await async_client.put_if_absent("key", b"first")
+    await async_client.put_if_absent("key", b"second")
+    assert await async_client.read("key") == b"first"
+    await async_client.put("key", b"third")
+    assert await async_client.read("key", offset=1, length=2) == b"hi"
+    await async_client.remove("key")
+    assert await async_client.read("key") is None
+    assert await async_client.stat("key") is None
+
+
+def test_multipart_upload_is_conditional(client: S3Client) -> None:
+    original_etag = client.put("key", b"old", overwrite=False)
+    upload = client.create_upload("key")
+    part_etags = [client.upload_part(upload, 1, memoryview(b"newer"))]
+    assert client.complete_upload(upload, part_etags, overwrite=False) is None
+    assert client.stat("key") == ObjectStat(3, original_etag)
+    etag = client.complete_upload(upload, part_etags, overwrite=True)
+    assert client.stat("key") == ObjectStat(5, etag)
+
+
+def test_error_inside_a_200_response_is_raised(client: S3Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    response = SimpleNamespace(status=200, data=b"<Error><Code>InternalError</Code></Error>")
+    monkeypatch.setattr(Minio, "_execute", Mock(return_value=response))
+    with pytest.raises(StoreResponseError, match="InternalError"):
+        client.complete_upload(Upload("key", "id"), ["etag"], overwrite=False)
+
+
+async def test_unfinished_upload_is_listed_and_aborted(client: S3Client, async_client: AsyncS3Client) -> None:
+    upload = client.create_upload("folder/key")
+    [[listed]] = [page async for page in async_client.uploads("folder/")]
+    assert listed.upload_id == upload.upload_id and listed.initiated_ms > 0
+    await async_client.abort(listed)
+    await async_client.abort(listed)
+    assert [page async for page in async_client.uploads("folder/")] == []
+
+
+async def test_object_listing_is_paginated(async_client: AsyncS3Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("libs.s3.client.LIST_PAGE_SIZE", 2)
+    monkeypatch.setattr("libs.s3.async_client.LIST_PAGE_SIZE", 2)
+    for key in ("a/1", "a/2", "a/3", "b/1"):
+        await async_client.put(key, b"x")
+    assert [[item.key for item in page] async for page in async_client.list("a/")] == [["a/1", "a/2"], ["a/3"]]
+    assert [len(page) async for page in async_client.list("")] == [2, 2]
+
+
+async def test_upload_listing_is_paginated(async_client: AsyncS3Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Emulate S3's markers, with a page break between two uploads of the same key."""
+    uploads = sorted((f"v1/key-{index // 2}", f"upload-{index}") for index in range(11))
+
+    def list_page(_client, _bucket, *, prefix, key_marker, upload_id_marker, max_uploads):
+        remaining = [
+            SimpleNamespace(object_name=key, upload_id=upload_id, initiated_time=None)
+            for key, upload_id in uploads
+            if key.startswith(prefix) and (key, upload_id) > (key_marker or "", upload_id_marker or "")
+        ]
+        return SimpleNamespace(uploads=remaining[:3], is_truncated=len(remaining) > 3)
+
+    monkeypatch.setattr(Minio, "_list_multipart_uploads", list_page)
+    pages = [page async for page in async_client.uploads("v1/")]
+    assert [(upload.key, upload.upload_id) for page in pages for upload in page] == uploads
+    assert [len(page) for page in pages] == [3, 3, 3, 2]
+
+
+def test_connection_is_reused_after_a_complete_download(client: S3Client) -> None:
+    client.put("key", b"data", overwrite=True)
+    sockets = set()
+    for _ in range(3):
+        with closing(client.download("key")) as download:
+            sockets.add(download._response.connection.sock)
+            assert download.read(4) == b"data"
+    assert len(sockets) == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "error", "responded"),
+    [
+        ({}, BucketMissingError, True),
+        ({"secret_key": "wrong"}, StoreDeniedError, True),
+        ({"endpoint": "127.0.0.1:9"}, StoreUnavailableError, False),
+    ],
+)
+async def test_failures_are_typed_and_observed(config: S3Config, changes: dict, error: type, responded: bool) -> None:
+    observe = Mock()
+    client = AsyncS3Client(replace(config, **changes), observe, timeout_s=60)
+    with pytest.raises(error):
+        await client.ensure_bucket(create=False)
+    await client.close()
+    observe.assert_called_once_with("bucket", ANY, responded)
