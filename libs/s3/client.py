@@ -127,7 +127,12 @@ class _DeadlinePool(urllib3.PoolManager):
         # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
         read_s = remaining_s if method in ("PUT", "POST") else idle_s
         options["timeout"] = urllib3.Timeout(connect=idle_s, read=read_s)
-        return super().urlopen(method, url, redirect, **options)
+        response = super().urlopen(method, url, redirect, **options)
+        if response.status == 412:
+            # After refusing a conditional write, MinIO closes the connection without announcing it. The next request
+            # on that connection could be reset, so discard the idle connections.
+            self.clear()
+        return response
 
 
 class S3Client:

@@ -76,7 +76,7 @@ def test_the_library_gives_the_golden_ids():
 def test_every_domain_hashes_as_the_reference(domain):
     fields = ("", "é", 0, 2**64 - 1, bytes(32), memoryview(b"abc"))
     raw = (b"", "é".encode(), bytes(8), b"\xff" * 8, bytes(32), b"abc")
-    assert hashing.derive(domain, *fields) == reference.h(domain, *raw)
+    assert hashing.derive(domain, *fields) == reference.derive(domain, *raw)
 
 
 def test_blake3_matches_its_official_vectors():

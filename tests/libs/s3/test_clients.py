@@ -126,3 +126,10 @@ async def test_failures_are_typed_and_observed(config: S3Config, changes: dict, 
         await client.ensure_bucket(create=False)
     await client.close()
     observe.assert_called_once_with("bucket", ANY, responded)
+
+
+def test_request_after_a_refused_conditional_write_succeeds(client: S3Client) -> None:
+    etag = client.put("key", b"data", overwrite=False)
+    for _ in range(100):
+        assert client.put("key", b"data", overwrite=False) is None
+        assert client.stat("key") == ObjectStat(4, etag)

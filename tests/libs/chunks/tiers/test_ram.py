@@ -46,7 +46,7 @@ def test_unverified_bytes_are_hashed_on_first_read() -> None:
 
 @given(st.binary(min_size=1, max_size=200), st.data())
 def test_checksum_detects_any_flipped_bit(data: bytes, choices: st.DataObject) -> None:
-    bit = choices.choices(st.integers(0, 8 * len(data) - 1))
+    bit = choices.draw(st.integers(0, 8 * len(data) - 1))
     corrupted = bytearray(data)
     corrupted[bit // 8] ^= 1 << (bit % 8)
     assert _checksum(memoryview(data)) != _checksum(memoryview(corrupted))
