@@ -1,4 +1,4 @@
-"""`python -m services.ingress`."""
+"""Run the ingress service with `python -m services.ingress`."""
 
 from libs.service.lifecycle import main
 from services.ingress.server import build

@@ -1,8 +1,4 @@
-"""Errors as the OpenAI API shapes them: `{"error": {"message", "type", "param", "code"}}`.
-
-The same object is the body of a refused request and the data of an error event in a stream whose HTTP status is sent
-already.
-"""
+"""Errors that end an HTTP request, and constructors for the common ones (listed in docs/api.md, "Errors")."""
 
 from __future__ import annotations
 
@@ -20,9 +16,22 @@ def abbreviate(text: str, max_characters: int = 200) -> str:
     return f"{text[:kept]}...{text[-kept:]}"
 
 
+class ClientDisconnectedError(Exception):
+    """The client closed its connection or stopped reading, so no response can be sent."""
+
+
 @dataclass
 class ApiError(Exception):
-    """A request cannot be served; what the client is told."""
+    """An error to report to the client in OpenAI's format.
+
+    Attributes:
+        status: The HTTP status.
+        message: The explanation for people, cut to 1,000 characters.
+        type: OpenAI's error category.
+        param: The request field at fault, if any.
+        code: A stable identifier for programs.
+        retry_after_s: The value of the Retry-After header, if a retry may succeed.
+    """
 
     status: int
     message: str
@@ -35,10 +44,11 @@ class ApiError(Exception):
         self.message = abbreviate(self.message, 1_000)
 
     def body(self) -> dict[str, dict[str, str | None]]:
+        """Return the JSON of an error response, or of an error event if the response is already streaming."""
         return {"error": {"message": self.message, "type": self.type, "param": self.param, "code": self.code}}
 
     def headers(self) -> dict[str, str]:
-        """Whole seconds, at least one: clients retry at once on 0."""
+        """Return the Retry-After header, rounded up to at least 1 s because clients retry immediately on 0."""
         if self.retry_after_s is None:
             return {}
         return {"retry-after": str(max(1, math.ceil(self.retry_after_s)))}
@@ -48,19 +58,20 @@ def bad_request(message: str, param: str | None = None, code: str | None = None)
     return ApiError(400, message, param=param, code=code)
 
 
-def model_not_found(name: str, why: str = "does not exist") -> ApiError:
+def model_not_found(name: str, reason: str = "does not exist") -> ApiError:
     return ApiError(
         404,
-        f"The model `{abbreviate(name)}` {why}: GET /v1/models lists what is served.",
+        f"The model `{abbreviate(name)}` {reason}: GET /v1/models lists what is served.",
         param="model",
         code="model_not_found",
     )
 
 
-def context_exceeded(limit: int, prompt: int, budget: int, param: str) -> ApiError:
+def context_exceeded(limit: int, prompt_tokens: int, max_tokens: int, param: str) -> ApiError:
     return bad_request(
-        f"This model's maximum context length is {limit} tokens. However, you requested {prompt + budget} tokens "
-        f"({prompt} in the prompt, {budget} for the completion). Please reduce the length of either one.",
+        f"This model's maximum context length is {limit} tokens. However, you requested "
+        f"{prompt_tokens + max_tokens} tokens ({prompt_tokens} in the prompt, {max_tokens} for the completion). "
+        "Please reduce the length of either one.",
         param,
         "context_length_exceeded",
     )
@@ -83,8 +94,9 @@ def deadline_exceeded(seconds: float) -> ApiError:
     )
 
 
-def internal(request_id: str) -> ApiError:
-    return ApiError(500, f"The request failed (request id {request_id}).", "server_error", code="internal_error")
+def internal_error(request_id: str, detail: str = "") -> ApiError:
+    message = f"The request failed (request id {request_id})" + (f": {detail}" if detail else ".")
+    return ApiError(500, message, "server_error", code="internal_error")
 
 
 def slow_client() -> ApiError:
@@ -96,37 +108,5 @@ def slow_client() -> ApiError:
     )
 
 
-_OK, _INVALID, _DEADLINE, _NOT_FOUND, _EXHAUSTED, _PRECONDITION, _OUT_OF_RANGE, _UNAVAILABLE = (
-    code.value[0]
-    for code in (
-        grpc.StatusCode.OK,
-        grpc.StatusCode.INVALID_ARGUMENT,
-        grpc.StatusCode.DEADLINE_EXCEEDED,
-        grpc.StatusCode.NOT_FOUND,
-        grpc.StatusCode.RESOURCE_EXHAUSTED,
-        grpc.StatusCode.FAILED_PRECONDITION,
-        grpc.StatusCode.OUT_OF_RANGE,
-        grpc.StatusCode.UNAVAILABLE,
-    )
-)
-
-
-def from_router(code: int, message: str, retry_after_ms: int, request_id: str, model: str) -> ApiError:
-    """An ErrorDelivery, by the meaning of its status code. Anything that is no client's doing is told by its request
-    id."""
-    retry_after_s = retry_after_ms / 1_000 if retry_after_ms else 1.0
-    if code in (_INVALID, _PRECONDITION):
-        return bad_request(message)
-    if code == _OUT_OF_RANGE:
-        return bad_request(message, code="context_length_exceeded")
-    if code == _NOT_FOUND:
-        return model_not_found(model, "is not served now")
-    if code == _EXHAUSTED:
-        return overloaded(message, retry_after_s)
-    if code == _UNAVAILABLE:
-        return unavailable(message, retry_after_s)
-    if code == _DEADLINE:
-        return ApiError(504, message, "timeout_error", code="deadline_exceeded")
-    error = internal(request_id)
-    error.message = f"{error.message[:-1]}: {message}" if message else error.message
-    return error
+def cancelled_by_operator() -> ApiError:
+    return ApiError(503, "The request was cancelled by an operator.", "service_unavailable_error", code="cancelled")

@@ -22,7 +22,7 @@ BYTES_PER_TOKEN = 64  # a Python int, its list slot and the protobuf copies
 _SMALL_REQUEST_BYTES = 1 << 20
 _M_MMAP_THRESHOLD = -3  # malloc.h
 
-# Not the default executor: that has many threads, and DNS look-ups must not queue behind prompts.
+# The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _EXECUTOR = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
 
@@ -40,7 +40,7 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
     """Run a CPU-bound step on the prompt thread; its exceptions are raised here.
 
     Args:
-        step: The work.
+        step: The function to call.
         inline: Run it on the event loop instead, so that a small step never queues behind large ones.
     """
     if inline:
@@ -67,10 +67,11 @@ class Reservation:
         self._budget = budget
         self._bytes = 0
 
-    def add(self, size: int) -> None:
-        """Reserve `size` more bytes. Never waits: requests that each hold a part would deadlock.
+    def add(self, size: int, *, uploading: bool = False) -> None:
+        """Reserve `size` more bytes. This never waits, because requests that each hold a part would deadlock.
 
-        The last quarter of the budget is kept for small requests, so a few large ones cannot lock them out.
+        The last quarter of the budget is kept for small requests, so a few large ones cannot lock them out. The
+        last eighth is also closed to requests that are still `uploading`, because an upload may stall.
 
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.
@@ -84,6 +85,8 @@ class Reservation:
                 "send fewer or shorter prompts, or raise the setting `request_memory_bytes`.",
                 code="body_too_large",
             )
+        if uploading:
+            limit = min(limit, budget.capacity_bytes * 7 // 8)
         if budget.reserved_bytes + size > limit:
             raise overloaded(
                 f"Requests in flight hold {budget.reserved_bytes} of {limit} bytes of memory and this one needs "
@@ -94,7 +97,7 @@ class Reservation:
         budget.reserved_bytes += size
 
     def release(self) -> None:
-        """Return everything reserved so far."""
+        """Give all reserved bytes back to the budget."""
         self._budget.reserved_bytes -= self._bytes
         self._bytes = 0
 

@@ -1,6 +1,7 @@
-"""What the ingress counts about requests; see libs.service.metrics for how it is exported."""
+"""Prometheus metrics of the ingress's HTTP requests."""
 
 from __future__ import annotations
+from libs.counters import counter, gauge
 
 from dataclasses import dataclass, field
 
@@ -12,27 +13,23 @@ _INTER_TOKEN_BUCKETS = (0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.2, 0.5, 1, 
 
 @dataclass
 class RequestCounters:
-    """Exported as metrics."""
+    """Plain numbers that are read at scrape time and exported as `segue_ingress_*`."""
 
-    running: int = field(default=0, metadata={"help": "Requests being served now", "kind": "gauge"})
-    disconnects: int = field(default=0, metadata={"help": "Requests whose client left before the answer's end"})
-    errors_after_start: int = field(default=0, metadata={"help": "Streams that ended in an error event"})
-    prompt_tokens: int = field(default=0, metadata={"help": "Prompt tokens of finished requests"})
-    cached_tokens: int = field(
-        default=0, metadata={"help": "Prompt tokens whose attention state was not computed anew"}
-    )
-    completion_tokens: int = field(default=0, metadata={"help": "Tokens generated for finished requests"})
-    request_memory_bytes: int = field(
-        default=0, metadata={"help": "Memory reserved by requests in flight", "kind": "gauge"}
-    )
-    token_cache_hits: int = field(default=0, metadata={"help": "Chat prompts that began with a remembered turn"})
-    token_cache_misses: int = field(default=0, metadata={"help": "Chat prompts with an answer in them that did not"})
-    token_cache_spliced_tokens: int = field(default=0, metadata={"help": "Prompt tokens taken from the turn memo"})
-    token_cache_bytes: int = field(default=0, metadata={"help": "Bytes held by the turn memo", "kind": "gauge"})
+    running: int = gauge("Requests that hold one of the max_requests slots")
+    disconnects: int = counter("Requests whose client disconnected before the response was complete")
+    errors_after_start: int = counter("Streams that ended with an error event")
+    prompt_tokens: int = counter("Prompt tokens of finished requests")
+    cached_tokens: int = counter("Prompt tokens whose KV cache was reused")
+    completion_tokens: int = counter("Generated tokens of finished requests")
+    request_memory_bytes: int = gauge("Memory reserved by requests in flight")
+    token_cache_hits: int = counter("Chat prompts that reused the token ids of an earlier turn")
+    token_cache_misses: int = counter("Multi-turn chat prompts with no earlier turn in the token cache")
+    token_cache_spliced_tokens: int = counter("Prompt tokens taken from the token cache")
+    token_cache_bytes: int = gauge("Size of the token cache")
 
 
 class RequestMetrics:
-    """All of a process."""
+    """The request counters and latency histograms of one ingress process."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.counters = RequestCounters()
@@ -40,7 +37,7 @@ class RequestMetrics:
             "segue_ingress_requests", "Requests by endpoint and status", ["endpoint", "code"], registry=registry
         )
         self.ttft = Histogram(
-            "segue_ingress_ttft_seconds", "Submission to first token", buckets=_TTFT_BUCKETS, registry=registry
+            "segue_ingress_ttft_seconds", "Time from submission to a router until the first token", buckets=_TTFT_BUCKETS, registry=registry
         )
         self.inter_token = Histogram(
             "segue_ingress_inter_token_seconds",

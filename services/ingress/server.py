@@ -1,13 +1,9 @@
-"""The ingress, put together: start in order, serve, leave in order.
-
-At the end: not ready → go on accepting for `shutdown_delay_s` → stop accepting, running requests finish → shortly
-before the grace is over what still runs is ended with an error event → links and catalog close.
-"""
+"""Build the ingress from its components, keep its readiness current and shut it down gracefully."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from libs.continuation.errors import IdentityError
@@ -16,120 +12,131 @@ from libs.service.errors import StartError
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from libs.tunnel import Registry
-from services.ingress.http.endpoint import Api
 from services.ingress.http.server import HttpServer
 from services.ingress.limits import MemoryBudget, pin_mmap_threshold
 from services.ingress.metrics import RequestMetrics
 from services.ingress.openai.app import build_app
-from services.ingress.settings import IngressSettings, pairs
+from services.ingress.openai.context import ApiContext
+from services.ingress.settings import IngressSettings, paths_by_name
 from services.ingress.tenants import Tenants, read_keys
 from services.ingress.text.model_files import ModelFilesError
-from services.ingress.text.token_cache import TurnMemo
-from services.ingress.text.tokenizer import TextModel
+from services.ingress.text.token_cache import TokenCache
+from services.ingress.text.tokenizer import ModelTokenizer
 from services.ingress.upstream.model_directory import ModelDirectory
-from services.ingress.upstream.router_client import Upstream
-from services.ingress.upstream.router_tunnels import RouterLinks
+from services.ingress.upstream.router_client import RouterClient
+from services.ingress.upstream.router_tunnels import RouterTunnels
 
-_SAY_GOODBYE_S = 1.0
-_LOOK_EVERY_S = 1.0
+_ABORT_MARGIN_S = 1.0  # The end of the grace period is reserved for sending errors to unfinished requests.
+_STATUS_INTERVAL_S = 1.0
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class Ingress:
-    """The running parts."""
+    """The components of a running ingress."""
 
-    api: Api
-    links: RouterLinks
+    api: ApiContext
+    tunnels: RouterTunnels
     registry: Registry
     server: HttpServer
 
+    async def report_status(self, service: Service) -> None:
+        """Update readiness and the memory gauges until cancelled."""
+        api = self.api
+        while True:
+            reason = None
+            if not self.tunnels.any_up:
+                reason = "no router is connected"
+            elif not api.directory.list_models():
+                reason = "no model is served"
+            if api.not_ready_reason not in (reason, "stopping"):
+                api.not_ready_reason = reason
+                await service.set_ready(reason)
+            api.metrics.counters.token_cache_bytes = api.token_cache.size_bytes
+            api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STATUS_INTERVAL_S):
+                    await self.tunnels.wait_for_change()
+
+    async def drain(self, grace_s: float) -> None:
+        """Stop accepting connections and let running requests finish. Fail those that outlast `grace_s`."""
+        self.api.not_ready_reason = "stopping"
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace_s
+        # Load balancers keep sending requests until they notice that the ingress is not ready.
+        await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
+        self.server.stop()
+        if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
+            log.warning("shutdown grace period is over; aborting requests", requests=self.api.metrics.counters.running)
+            self.api.abort_requests.set()
+            await self.server.wait_stopped(max(0.1, deadline - loop.time()))
+
 
 async def build(settings: IngressSettings, service: Service) -> None:
-    """For libs.service.lifecycle.main. Raises StartError."""
+    """Start the ingress in its own process. This is the callback for `libs.service.lifecycle.main`."""
     pin_mmap_threshold()
     await assemble(settings, service)
 
 
 async def assemble(settings: IngressSettings, service: Service) -> Ingress:
-    """Builds and starts every part. Raises StartError."""
-    tenants = _tenants(settings)
-    texts = await _load_models(settings)
+    """Create and start all components under the supervision of `service`.
+
+    Raises:
+        StartError: If a model or keys file is unusable, the port is taken or the catalog is unavailable.
+    """
+    tenants = _load_tenants(settings)
+    tokenizers = await _load_tokenizers(settings)
     registry = await service.enter(Registry())
-    links = RouterLinks(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
-    catalog = open_channel(settings.catalog, service.transport)
-    service.on_close("catalog", lambda: catalog.close(None))
-    directory = ModelDirectory(catalog, texts, settings.models_refresh_s)
-    upstream = Upstream(links, router_wait_s=settings.router_wait_s, max_router_losses=settings.max_router_losses)
-    memo = TurnMemo(int(settings.token_cache_bytes), settings.token_cache_max_tenants)
-    metrics = RequestMetrics(service.metrics.registry)
-    api = Api(settings, directory, upstream, memo, tenants, metrics, MemoryBudget(int(settings.request_memory_bytes)))
+    tunnels = RouterTunnels(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
+    catalog = await service.enter(open_channel(settings.catalog, service.transport))
+    api = ApiContext(
+        settings=settings,
+        metrics=RequestMetrics(service.metrics.registry),
+        memory=MemoryBudget(int(settings.request_memory_bytes)),
+        directory=ModelDirectory(catalog, tokenizers, settings.models_refresh_s),
+        router_client=RouterClient(
+            tunnels, router_wait_s=settings.router_wait_s, max_router_losses=settings.max_router_losses
+        ),
+        token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
+        tenants=tenants,
+    )
     server = HttpServer(build_app(api), settings.listen, settings.max_requests)
-    service.metrics.export("", metrics.counters)
-    service.metrics.export("router_tunnels", links.counters)
-    service.metrics.export("upstream", upstream.counters)
-    service.metrics.export("models", directory.counters)
-    service.spawn(links.run(), "router links")
-    await directory.start(settings.catalog_wait_s, settings.catalog)
-    service.spawn(directory.run(), "served models")
-    service.on_drain(_drain(api, server, settings.shutdown_delay_s))
+    ingress = Ingress(api, tunnels, registry, server)
+
+    service.metrics.export("", api.metrics.counters)
+    service.metrics.export("router_tunnels", tunnels.counters)
+    service.metrics.export("upstream", api.router_client.counters)
+    service.metrics.export("models", api.directory.counters)
+
+    service.spawn(tunnels.run(), "router tunnels")
+    await api.directory.load(settings.catalog_wait_s, settings.catalog)
+    service.spawn(api.directory.run(), "model refresh")
+    service.on_drain(ingress.drain)
     service.spawn(server.run(), "http server")
-    await server.up()
-    service.spawn(_watch_readiness(api, links, service), "readiness")
-    log.info("listening", listen=server.target, models=",".join(sorted(texts)))
-    return Ingress(api, links, registry, server)
+    await server.wait_started()
+    service.spawn(ingress.report_status(service), "readiness")
+    log.info("listening", listen=server.target, models=",".join(sorted(tokenizers)))
+    return ingress
 
 
-def _tenants(settings: IngressSettings) -> Tenants:
+def _load_tenants(settings: IngressSettings) -> Tenants:
     try:
-        return Tenants(settings.secret, read_keys(settings.keys_file) if settings.keys_file else None)
+        return Tenants(settings.tenant_secret_bytes, read_keys(settings.keys_file) if settings.keys_file else None)
     except IdentityError as error:
         raise StartError(str(error), remedy="correct the settings `tenant_secret` and `keys_file`") from None
 
 
-async def _load_models(settings: IngressSettings) -> dict[str, TextModel]:
-    folders, templates = pairs(settings.models), pairs(settings.chat_template)
-    for name in templates.keys() - folders.keys():
-        raise StartError(f"chat_template names {name!r}, which `models` does not", remedy="correct either setting")
-    texts = {}
+async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenizer]:
+    folders, templates = paths_by_name(settings.models), paths_by_name(settings.chat_template)
+    if unknown := templates.keys() - folders.keys():
+        raise StartError(
+            f"chat_template names {min(unknown)!r}, which is not in `models`", remedy="correct either setting"
+        )
+    tokenizers = {}
     for name, folder in folders.items():
         try:
-            texts[name] = await asyncio.to_thread(TextModel.load, name, folder, templates.get(name))
+            tokenizers[name] = await asyncio.to_thread(ModelTokenizer.load, name, folder, templates.get(name))
         except ModelFilesError as error:
             raise StartError(f"model {name} cannot be loaded: {error}", remedy="correct the setting `models`") from None
-    return texts
-
-
-def _drain(api: Api, server: HttpServer, delay_s: float) -> Callable[[float], Awaitable[None]]:
-    async def drain(seconds: float) -> None:
-        api.why_not_ready = "stopping"
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        await asyncio.sleep(min(delay_s, seconds / 2))
-        server.stop()
-        if not await server.ended(max(0.0, deadline - loop.time() - _SAY_GOODBYE_S)):
-            log.warning("ending what still runs", requests=api.metrics.counters.running)
-            api.closing.set()
-            await server.ended(max(0.1, deadline - loop.time()))
-
-    return drain
-
-
-async def _watch_readiness(api: Api, links: RouterLinks, service: Service) -> None:
-    """Ready while a router is connected and a model is served. The memo's size is looked at on the way."""
-    told: str | None = "starting"
-    while True:
-        why = None if links.any_up else "no router is connected"
-        if why is None and not api.directory.all():
-            why = "no model is served"
-        if why != told and api.why_not_ready != "stopping":
-            told, api.why_not_ready = why, why or ""
-            await service.set_ready(why)
-        api.metrics.counters.token_cache_bytes = api.memo.bytes
-        api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
-        try:
-            async with asyncio.timeout(_LOOK_EVERY_S):
-                await links.wait_change()
-        except TimeoutError:
-            continue
+    return tokenizers

@@ -1,9 +1,7 @@
-"""Who is asking: API keys, tenants and their salts.
+"""Authenticate API keys and map them to tenants.
 
-A keys file maps API keys to tenant ids, as TOML or JSON, either at its top or in a table `keys`. A key is written
-as `sha256:` and its hex digest; a key in clear is accepted with a warning. Without a file
-everybody is the one tenant `default`. A tenant's salt, the root of its chunk chains, is derived from its id under the
-cluster's secret (libs.continuation.tenancy); it is never logged and never leaves towards a client.
+Tenants never share KV cache. Each has a secret salt that seeds the hashes of its prefixes, derived from the tenant id
+and the cluster's secret (`libs.continuation.tenancy`). Salts are never logged or sent to clients.
 """
 
 from __future__ import annotations
@@ -28,39 +26,58 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Tenant:
-    """Who a request is for."""
+    """The owner of a request, with the salt that isolates its KV cache."""
 
     id: str
     salt: str = field(repr=False)
 
 
 class Tenants:
-    """Finds the tenant of an Authorization header."""
+    """The tenants of all configured API keys.
+
+    Args:
+        secret: The cluster's secret.
+        keys: The result of `read_keys`. None disables authentication and assigns every request to tenant `default`.
+
+    Raises:
+        IdentityError: If the secret is not 32 bytes long.
+    """
 
     def __init__(self, secret: bytes, keys: Mapping[str, str] | None) -> None:
-        """`keys`: as from `read_keys`; None = no keys. Raises IdentityError for a secret that is not 32 bytes."""
         self._default = Tenant(DEFAULT_TENANT, salt(DEFAULT_TENANT, secret))
-        # Looked up by digest, so that the time of a look-up says nothing about how much of a guess is right.
-        self._by_key = (
+        # Comparing digests keeps the lookup time from revealing how much of a guessed key is correct.
+        self._by_key_digest = (
             None
             if keys is None
             else {_entry_digest(key): Tenant(name, salt(name, secret)) for key, name in keys.items()}
         )
 
-    def of(self, authorization: str | None) -> Tenant:
-        """Raises ApiError (401). Without a keys file any header is fine: clients insist on sending one."""
-        if self._by_key is None:
+    def authenticate(self, authorization: str | None) -> Tenant:
+        """Return the tenant for an Authorization header.
+
+        Without configured keys any header is accepted, because OpenAI clients always send one.
+
+        Raises:
+            ApiError: 401 if the key is missing or unknown.
+        """
+        if self._by_key_digest is None:
             return self._default
         scheme, _, key = (authorization or "").partition(" ")
-        tenant = self._by_key.get(_digest(key.strip())) if scheme.lower() == "bearer" and key.strip() else None
+        tenant = self._by_key_digest.get(_digest(key.strip())) if scheme.lower() == "bearer" and key.strip() else None
         if tenant is None:
-            given = "is not known" if authorization else "is missing"
-            raise ApiError(401, f"The API key {given}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
+            problem = "is not known" if authorization else "is missing"
+            raise ApiError(401, f"The API key {problem}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
         return tenant
 
 
 def read_keys(path: Path) -> dict[str, str]:
-    """Raises StartError; the message never holds a key."""
+    """Read a TOML or JSON file that maps API keys to tenant ids, at its top level or in a table `keys`.
+
+    A key is written as `sha256:` and its hex digest. A plaintext key is accepted with a warning.
+
+    Raises:
+        StartError: If the file is unreadable or invalid. The message never contains a key.
+    """
     remedy = 'give a TOML or JSON file of "sha256:DIGEST" = "tenant"; `printf %s "$KEY" | sha256sum` prints DIGEST'
     try:
         text = path.read_text(encoding="utf-8")
@@ -81,8 +98,8 @@ def read_keys(path: Path) -> dict[str, str]:
             raise StartError(
                 f"keys file {path}: tenants {owner!r} and {name!r} share a key", remedy="give each tenant its own key"
             )
-    if in_clear := sum(not _is_digest(key) for key in keys):
-        log.warning("the keys file holds API keys in clear", path=str(path), count=in_clear, remedy=remedy)
+    if plaintext_keys := sum(not _is_digest(key) for key in keys):
+        log.warning("the keys file contains plaintext API keys", path=str(path), count=plaintext_keys, remedy=remedy)
     return keys
 
 

@@ -34,9 +34,10 @@ class _BoundedParser(h11.Connection):
 
 
 class BoundedProtocol(H11Protocol):
-    """An HTTP/1.1 connection that is dropped when it has no request for too long, or to make room for a new one.
+    """An HTTP/1.1 connection with an idle timeout and a limit on the number of connections.
 
-    uvicorn's keep-alive timer starts only after a response, and any received byte cancels it.
+    At the limit, a new connection evicts the one that has waited longest for a request or for the rest of an upload.
+    The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
     """
 
     def __init__(self, *, max_connections: int, **options: Any) -> None:
@@ -48,14 +49,27 @@ class BoundedProtocol(H11Protocol):
     def _idle(self) -> bool:
         return self.cycle is None or self.cycle.response_complete or self.transport.is_closing()
 
+    @property
+    def _evictable(self) -> bool:
+        """Whether the connection is waiting for its client to send a request or the rest of a body."""
+        return self._idle or self.cycle.more_body
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._start_idle_timer()
         if len(self.connections) > self._max_connections:
-            idle = (one for one in self.connections if isinstance(one, BoundedProtocol) and one._idle)
-            oldest = min(idle, key=lambda one: (one is self, one._idle_timer.when()))
-            self.connections.discard(oldest)
-            oldest.transport.abort()
+            evictable = (other for other in self.connections if isinstance(other, BoundedProtocol) and other._evictable)
+            victim = min(evictable, key=lambda other: (other is self, other._idle_timer.when()))
+            self.connections.discard(victim)
+            victim.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        previous_request = self.cycle
+        super().data_received(data)
+        if self.cycle is not previous_request:
+            # The timer also orders evictions, and a new upload on an old connection should not go first.
+            self._idle_timer.cancel()
+            self._start_idle_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._idle_timer.cancel()
@@ -63,7 +77,7 @@ class BoundedProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def on_response_complete(self) -> None:
-        self.cycle.body = bytearray()  # the unread part of a refused body
+        self.cycle.body = bytearray()  # Free the unread part of a rejected body.
         self._idle_timer.cancel()
         self._start_idle_timer()
         super().on_response_complete()

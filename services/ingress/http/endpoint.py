@@ -1,17 +1,12 @@
-"""What every endpoint works with, and how a request is carried from its first byte to its last.
-
-An `Endpoint` is an ASGI application around one handler: it gives the request an id (`x-request-id` on every answer),
-a root span (a child of the caller's `traceparent`, if there is one), a place among the bounded number of requests,
-and turns what goes wrong into an OpenAI-shaped error: a status and a body as long as nothing was sent, an error event
-and the stream's end without `[DONE]` after that.
-"""
+"""The life cycle that every HTTP request shares: request id, tracing, admission, cancellation and error responses."""
 
 from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
+from typing import Any, TypeVar
 
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 from starlette.requests import Request
@@ -19,149 +14,174 @@ from starlette.types import Receive, Scope, Send
 
 from libs.service import telemetry
 from libs.service.logs import get_logger
-from services.ingress.errors import ApiError, internal, overloaded
+from services.ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
 from services.ingress.http.json_limits import estimate_memory
-from services.ingress.http.responses import ClientGoneError, EventStream, JsonAnswer, read_body
+from services.ingress.http.request_body import read_body
+from services.ingress.http.responses import ResponseWriter
 from services.ingress.limits import MemoryBudget, Reservation, offload
 from services.ingress.metrics import RequestMetrics
-from services.ingress.openai.schemas import R, parse
 from services.ingress.settings import IngressSettings
-from services.ingress.tenants import Tenant, Tenants
-from services.ingress.text.token_cache import TurnMemo
-from services.ingress.upstream.model_directory import ModelDirectory
-from services.ingress.upstream.router_client import Upstream
 
-_CLIENT_GONE = 499
-_INLINE_BODY_BYTES = 32 << 10
+T = TypeVar("T")
+
+_STATUS_CLIENT_DISCONNECTED = 499  # nginx's convention. It appears only in metrics and traces.
+_INLINE_BODY_BYTES = 32 << 10  # Larger bodies are parsed off the event loop.
 
 log = get_logger(__name__)
 
 
 def new_request_id() -> str:
-    """Never a client's word: it must be unique in the cluster."""
+    """Return an id that is unique in the cluster. An id chosen by the client could collide, so none is accepted."""
     return f"req-{uuid.uuid4().hex}"
 
 
-@dataclass
-class Api:
-    """The parts. `closing` is set when what is running must end now; `why_not_ready` is empty when all is well."""
+@dataclass(kw_only=True)
+class HttpContext:
+    """State shared by all endpoints."""
 
     settings: IngressSettings
-    directory: ModelDirectory
-    upstream: Upstream
-    memo: TurnMemo
-    tenants: Tenants
     metrics: RequestMetrics
     memory: MemoryBudget
-    closing: asyncio.Event = field(default_factory=asyncio.Event)
-    why_not_ready: str = "starting"
+    abort_requests: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set near the end of the shutdown grace period to fail the requests that are still running."""
 
 
-@dataclass
+@dataclass(frozen=True)
+class JsonResponse:
+    """A handler's result when it does not stream."""
+
+    content: object
+    status: int = 200
+
+
 class Exchange:
-    """One request and the way back to its client."""
+    """One HTTP request, its response writer and the resources that it holds."""
 
-    id: str
-    request: Request
-    receive: Receive
-    send: Send
-    memory: Reservation
-    stream: EventStream | None = None
+    def __init__(self, context: HttpContext, request: Request, send: Send) -> None:
+        self.request_id = new_request_id()
+        self.request = request
+        self.response = ResponseWriter(send, self.request_id, context.settings.client_stall_timeout_s)
+        self.memory = Reservation(context.memory)
+        self._context = context
+        self._holds_slot = False
 
-    @property
-    def headers(self) -> dict[str, str]:
-        return {"x-request-id": self.id}
+    async def admit(self, parse: Callable[[bytes], T]) -> T:
+        """Read the JSON body, take one of the `max_requests` slots, and return the parsed body.
 
-    @property
-    def wants_token_ids(self) -> bool:
-        """Whether the `segue` object shall hold the exact ids of prompt and answer."""
-        return self.request.headers.get("x-segue-token-ids", "") == "1"
-
-    def tenant(self, tenants: Tenants) -> Tenant:
-        """Raises ApiError (401)."""
-        return tenants.of(self.request.headers.get("authorization"))
-
-    async def body(self, shape: type[R], max_bytes: int) -> R:
-        """Read, measure and parse the body, reserving memory before each step.
+        The slot is taken after the upload, so stalled uploads cannot lock out other clients. Uploads are bounded by
+        the connection limit and the memory budget instead.
 
         Raises:
-            ApiError: 400, 408, 413 or 429.
-            ClientGoneError: If the client disconnects first.
+            ApiError: 400 or 413 for an unacceptable body, 408 for a slow one, 429 if no slot or memory is free.
+            ClientDisconnectedError: If the client disconnects during the upload.
         """
-        raw = await read_body(self.request, max_bytes, self.memory)
+        settings, counters = self._context.settings, self._context.metrics.counters
+        raw = await read_body(self.request, int(settings.max_body_bytes), self.memory)
+        if counters.running >= settings.max_requests:
+            raise overloaded(f"{settings.max_requests} requests are being served already.", 1.0)
+        counters.running += 1
+        self._holds_slot = True
         small = len(raw) <= _INLINE_BODY_BYTES
         self.memory.add(await offload(lambda: estimate_memory(raw), inline=small))
-        return await offload(lambda: parse(shape, raw), inline=small)
+        return await offload(lambda: parse(raw), inline=small)
 
-    def open_stream(self, stall_s: float) -> EventStream:
-        self.stream = EventStream(self.send, self.headers, stall_s)
-        return self.stream
+    async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
+
+        Raises:
+            ClientDisconnectedError: If the client disconnects first.
+            ApiError: 503 if the shutdown grace period ends first.
+        """
+        result = asyncio.create_task(work)
+        disconnect = asyncio.create_task(self._wait_for_disconnect())
+        abort = asyncio.create_task(self._context.abort_requests.wait())
+        tasks: set[asyncio.Task[Any]] = {result, disconnect, abort}
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if result.done():
+                return result.result()
+            if disconnect.done():
+                raise ClientDisconnectedError
+            raise unavailable("The server is shutting down; the request may be tried again.")
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def release(self) -> None:
+        """Release the request's memory reservation and slot."""
+        self.memory.release()
+        if self._holds_slot:
+            self._holds_slot = False
+            self._context.metrics.counters.running -= 1
+
+    async def _wait_for_disconnect(self) -> None:
+        while (await self.request.receive())["type"] != "http.disconnect":
+            pass
 
 
-Handler = Callable[[Api, Exchange], Awaitable[JsonAnswer | None]]
-"""Answers, or has streamed its answer and returns None."""
+Handler = Callable[[Exchange], Awaitable[JsonResponse | None]]
+"""Serves one request. A handler that streamed its response returns None."""
 
 
 class Endpoint:
-    """One handler as an ASGI application."""
+    """An ASGI application that runs one route's handler in a trace span and turns exceptions into OpenAI errors."""
 
-    def __init__(self, api: Api, name: str, handler: Handler, *, counts: bool = True) -> None:
-        """`counts`: whether it takes a place among `max_requests`."""
-        self._api, self._name, self._handler, self._counts = api, name, handler, counts
+    def __init__(self, context: HttpContext, route: str, handler: Handler) -> None:
+        self._context = context
+        self._route = route
+        self._handler = handler
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        exchange = Exchange(new_request_id(), request, receive, send, Reservation(self._api.memory))
+        exchange = Exchange(self._context, request, send)
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
-        attributes = {"http.route": self._name, "segue.request_id": exchange.id}
-        with telemetry.span(f"{request.method} {self._name}", attributes, parent=parent, kind=SpanKind.SERVER) as span:
-            code = await self._answer(exchange, span)
-            span.set_attribute("http.response.status_code", code)
-        self._api.metrics.requests.labels(self._name, str(code)).inc()
+        attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}
+        with telemetry.span(f"{request.method} {self._route}", attributes, parent=parent, kind=SpanKind.SERVER) as span:
+            status = await self._serve(exchange, span)
+            span.set_attribute("http.response.status_code", status)
+        self._context.metrics.requests.labels(self._route, str(status)).inc()
 
-    async def _answer(self, exchange: Exchange, span: Span) -> int:
-        counters = self._api.metrics.counters
-        counters.running += self._counts
+    async def _serve(self, exchange: Exchange, span: Span) -> int:
+        """Run the handler, send its response or error, and return the HTTP status to record."""
         try:
-            if self._counts and counters.running > self._api.settings.max_requests:
-                raise overloaded(f"{self._api.settings.max_requests} requests are being served already.", 1.0)
-            answer = await self._handler(self._api, exchange)
-            if answer is None:
+            response = await self._handler(exchange)
+            if response is None:
                 return 200
-            await answer.send(exchange.send, self._api.settings.client_stall_timeout_s)
-            return answer.status
-        except ClientGoneError as error:
+            await exchange.response.send_json(response.content, response.status)
+            return response.status
+        except ClientDisconnectedError as error:
             _drop_tracebacks(error)
-            counters.disconnects += 1
-            span.set_attribute("segue.client_gone", True)
-            return _CLIENT_GONE
+            return self._record_disconnect(span)
         except ApiError as error:
             _drop_tracebacks(error)
-            return await self._refuse(exchange, error, span)
+            return await self._send_error(exchange.response, error, span)
         except Exception as error:
-            log.error("request failed", request_id=exchange.id, endpoint=self._name, exc_info=error)
+            log.error("request failed", request_id=exchange.request_id, endpoint=self._route, exc_info=error)
             span.record_exception(error)
-            return await self._refuse(exchange, internal(exchange.id), span)
+            return await self._send_error(exchange.response, internal_error(exchange.request_id), span)
         finally:
-            exchange.memory.release()
-            counters.running -= self._counts
+            exchange.release()
 
-    async def _refuse(self, exchange: Exchange, error: ApiError, span: Span) -> int:
+    async def _send_error(self, response: ResponseWriter, error: ApiError, span: Span) -> int:
         if error.status >= 500:
             span.set_status(Status(StatusCode.ERROR, error.message))
-        stream = exchange.stream
         try:
-            if stream is not None and stream.started:
-                self._api.metrics.counters.errors_after_start += 1
-                await stream.data(error.body())
-                await stream.close()
+            if response.streaming:
+                # Status 200 is already sent. Leaving out `[DONE]` shows the client that the stream is incomplete.
+                self._context.metrics.counters.errors_after_start += 1
+                await response.send_event(error.body())
+                await response.end_stream()
             else:
-                answer = JsonAnswer(error.body(), error.status, exchange.headers | error.headers())
-                await answer.send(exchange.send, self._api.settings.client_stall_timeout_s)
-        except ClientGoneError:
-            self._api.metrics.counters.disconnects += 1
-            return _CLIENT_GONE
+                await response.send_json(error.body(), error.status, error.headers())
+        except ClientDisconnectedError:
+            return self._record_disconnect(span)
         return error.status
+
+    def _record_disconnect(self, span: Span) -> int:
+        self._context.metrics.counters.disconnects += 1
+        span.set_attribute("segue.client_disconnected", True)
+        return _STATUS_CLIENT_DISCONNECTED
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:

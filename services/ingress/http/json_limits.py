@@ -1,4 +1,4 @@
-"""Measure a JSON body before parsing it: parsed, a body of tiny values takes over twenty times its size."""
+"""Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from services.ingress.errors import ApiError, bad_request
 from services.ingress.limits import BYTES_PER_TOKEN
 
 MAX_NODES = 1 << 16
-"""Strings (keys included), arrays and objects. A plain chat message has five."""
+"""Maximum number of strings (keys included), arrays and objects. A plain chat message has five."""
 MAX_VALUES = (1 << 20) + MAX_NODES
-"""Values of any type: enough for the token ids of a context of 1 Mi tokens."""
+"""Maximum number of values of any type, enough for the token ids of a context of 1 Mi tokens."""
 
 _MAX_DIGITS = 100
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)

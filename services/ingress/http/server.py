@@ -1,5 +1,4 @@
-"""uvicorn inside the service's own life: it binds before anything is promised, handles no signals and ends when
-told."""
+"""Run uvicorn as a task on the service's event loop, with bounded socket buffers and connection counts."""
 
 from __future__ import annotations
 
@@ -19,31 +18,36 @@ from services.ingress.http.connection import BoundedProtocol
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
 _RECEIVE_BUFFER_BYTES = 64 << 10
-_SPARE_CONNECTIONS = 2_048  # beyond max_requests: keep-alive connections, probes, requests being refused
+_SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
 _KEEP_ALIVE_S = 75
-_UP_WITHIN_S = 10.0
+_START_TIMEOUT_S = 10.0
 
 
 class _Server(uvicorn.Server):
+    """A uvicorn server that reports when it has started and installs no signal handlers."""
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
-        self.up = asyncio.Event()
+        self.accepting = asyncio.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
-        self.up.set()
+        self.accepting.set()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Signals are the service's."""
+        """Leave SIGTERM and SIGINT to `libs.service.lifecycle`."""
         yield
 
 
 class HttpServer:
-    """One listening socket. `run` serves until `stop`."""
+    """Serve an ASGI application on one listening socket."""
 
     def __init__(self, app: ASGIApp, listen: str, max_requests: int) -> None:
-        """Binds. Raises StartError."""
+        """Bind to `listen` (HOST:PORT) now, so that a port conflict fails the start.
+
+        Raises:
+            StartError: If the address cannot be bound.
+        """
         host, _, port = listen.rpartition(":")
         host = host.strip("[]")
         try:
@@ -53,11 +57,11 @@ class HttpServer:
         except OSError as error:
             raise StartError(
                 f"cannot listen on {listen} ({error.strerror})",
-                remedy="stop what holds the port, or choose another with the setting `listen`",
+                remedy="stop the process that uses the port, or choose another with the setting `listen`",
             ) from None
-        # Inherited by connections: what the kernel holds for a client that reads slowly, instead of megabytes each.
+        # Connections inherit these sizes. By default the kernel would buffer megabytes for each slow reader.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-        # Bounds what one event loop iteration reads from each connection, before any handler can refuse it.
+        # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
@@ -77,28 +81,29 @@ class HttpServer:
                 backlog=_BACKLOG,
             )
         )
-        self._ended = asyncio.Event()
+        self._stopped = asyncio.Event()
 
     async def run(self) -> None:
+        """Serve requests until `stop` is called."""
         try:
             await self._server.serve(sockets=[self._socket])
         finally:
-            self._ended.set()
+            self._stopped.set()
 
-    async def up(self) -> None:
-        """Returns once connections are accepted."""
-        async with asyncio.timeout(_UP_WITHIN_S):
-            await self._server.up.wait()
+    async def wait_started(self) -> None:
+        """Wait until the server accepts connections."""
+        async with asyncio.timeout(_START_TIMEOUT_S):
+            await self._server.accepting.wait()
 
     def stop(self) -> None:
-        """Stops accepting; `run` returns when the running requests have ended."""
+        """Stop accepting connections. `run` returns once the running requests have finished."""
         self._server.should_exit = True
 
-    async def ended(self, within_s: float) -> bool:
-        """Whether `run` has returned by then."""
+    async def wait_stopped(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for `run` to return, and report whether it did."""
         try:
-            async with asyncio.timeout(within_s):
-                await self._ended.wait()
+            async with asyncio.timeout(timeout_s):
+                await self._stopped.wait()
         except TimeoutError:
             return False
         return True

@@ -1,45 +1,63 @@
-"""The routes."""
+"""The ingress's URL routing table and health probes."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from starlette import responses
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from services.ingress.errors import ApiError
-from services.ingress.http.endpoint import Api, Endpoint, new_request_id
-from services.ingress.openai.chat import chat_completions
-from services.ingress.openai.completions import completions
-from services.ingress.openai.small_endpoints import get_model, healthz, list_models, readyz, tokenize
+from services.ingress.http.endpoint import Endpoint, Exchange, JsonResponse, new_request_id
+from services.ingress.openai.chat import create_chat_completion
+from services.ingress.openai.completions import create_completion
+from services.ingress.openai.context import ApiContext
+from services.ingress.openai.models import get_model, list_models
+from services.ingress.openai.tokenize import tokenize
+
+_ApiHandler = Callable[[ApiContext, Exchange], Awaitable[JsonResponse | None]]
 
 
-def build_app(api: Api) -> Starlette:
-    """The ASGI application. No CORS headers: browsers of other origins are not let in."""
+def build_app(api: ApiContext) -> Starlette:
+    """Build the ASGI application. It sends no CORS headers, so pages of other origins cannot read its responses."""
 
-    def get(path: str, handler: Endpoint) -> Route:
-        return Route(path, handler, methods=["GET"])
-
-    def post(path: str, handler: Endpoint) -> Route:
-        return Route(path, handler, methods=["POST"])
+    def route(method: str, path: str, handler: _ApiHandler) -> Route:
+        label = path.replace(":path", "")
+        return Route(path, Endpoint(api, label, partial(handler, api)), methods=[method])
 
     return Starlette(
         routes=[
-            post("/v1/chat/completions", Endpoint(api, "/v1/chat/completions", chat_completions)),
-            post("/v1/completions", Endpoint(api, "/v1/completions", completions)),
-            get("/v1/models", Endpoint(api, "/v1/models", list_models)),
-            get("/v1/models/{name:path}", Endpoint(api, "/v1/models/{name}", get_model)),
-            post("/tokenize", Endpoint(api, "/tokenize", tokenize)),
-            get("/healthz", Endpoint(api, "/healthz", healthz, counts=False)),
-            get("/readyz", Endpoint(api, "/readyz", readyz, counts=False)),
+            route("POST", "/v1/chat/completions", create_chat_completion),
+            route("POST", "/v1/completions", create_completion),
+            route("GET", "/v1/models", list_models),
+            route("GET", "/v1/models/{name:path}", get_model),
+            route("POST", "/tokenize", tokenize),
+            route("GET", "/healthz", _healthz),
+            route("GET", "/readyz", _readyz),
         ],
-        exception_handlers={HTTPException: _no_such_route},
+        exception_handlers={HTTPException: _unknown_route},
     )
 
 
-async def _no_such_route(request: Request, error: Exception) -> Response:
-    status = error.status_code if isinstance(error, HTTPException) else 500
-    told = ApiError(status, f"{request.method} {request.url.path} is not served here.", code="unknown_url")
-    headers = dict(error.headers or {}) if isinstance(error, HTTPException) else {}
-    return JSONResponse(told.body(), status, headers | {"x-request-id": new_request_id()})
+async def _healthz(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    """Serve the liveness probe, which succeeds as long as the event loop runs."""
+    return JsonResponse({"status": "ok"})
+
+
+async def _readyz(api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    if api.not_ready_reason:
+        return JsonResponse({"status": "not ready", "reason": api.not_ready_reason}, 503)
+    return JsonResponse({"status": "ready"})
+
+
+async def _unknown_route(request: Request, exception: Exception) -> responses.Response:
+    """Give Starlette's 404 and 405 responses the OpenAI error format."""
+    assert isinstance(exception, HTTPException)
+    message = f"{request.method} {request.url.path} is not served here."
+    error = ApiError(exception.status_code, message, code="unknown_url")
+    headers = {**(exception.headers or {}), "x-request-id": new_request_id()}
+    return responses.JSONResponse(error.body(), error.status, headers)

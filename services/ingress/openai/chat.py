@@ -1,77 +1,74 @@
-"""POST /v1/chat/completions."""
+"""Handler for POST /v1/chat/completions."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
+from functools import partial
 
 from services.ingress.errors import bad_request
-from services.ingress.http.endpoint import Api, Exchange
-from services.ingress.http.responses import JsonAnswer, while_connected
+from services.ingress.http.endpoint import Exchange, JsonResponse
 from services.ingress.limits import PromptMeter, Reservation
 from services.ingress.metrics import RequestCounters
-from services.ingress.openai.answering import answer_streamed, answer_whole
-from services.ingress.openai.generation import Origin, plan
-from services.ingress.openai.responses import Envelope
-from services.ingress.openai.schemas import ChatBody, Message
+from services.ingress.openai.context import ApiContext
+from services.ingress.openai.generation import Choice
+from services.ingress.openai.request_fields import ChatBody, Message
+from services.ingress.openai.responses import generate_response
+from services.ingress.openai.router_request import build_router_request
+from services.ingress.openai.validation import parse_body
 from services.ingress.tenants import Tenant
-from services.ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, chat_prompt, remember_turn
-from services.ingress.text.chat_template import Message as TemplateMessage
-from services.ingress.text.chat_template import TemplateRefusedError
-from services.ingress.text.token_cache import Scope
+from services.ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt, cache_turn
+from services.ingress.text.chat_template import TemplateMessage, TemplateRenderError
+from services.ingress.text.output import OutputText
+from services.ingress.text.token_cache import CacheScope
 from services.ingress.upstream.model_directory import ServedModel
 
 
-async def chat_completions(api: Api, exchange: Exchange) -> JsonAnswer | None:
-    tenant = exchange.tenant(api.tenants)
-    body = await exchange.body(ChatBody, int(api.settings.max_body_bytes))
+async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate the assistant's next message. Return None if the response was streamed."""
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(partial(parse_body, ChatBody))
     model = await api.directory.find(body.model)
-    return await while_connected(exchange.receive, api.closing, _chat(api, exchange, tenant, body, model))
+    return await exchange.run_while_connected(_chat(api, exchange, tenant, body, model))
 
 
-async def _chat(api: Api, exchange: Exchange, tenant: Tenant, body: ChatBody, model: ServedModel) -> JsonAnswer | None:
-    scope = Scope(tenant.id, model.name)
-    prompt = await render(api, model, scope, body.messages, exchange.memory)
-    _count(api.metrics.counters, prompt)
-    named = "max_tokens" if body.max_completion_tokens is None else "max_completion_tokens"
-    choice = plan(
-        body,
-        body.max_tokens if body.max_completion_tokens is None else body.max_completion_tokens,
-        api.settings.default_max_tokens,
-        model,
-        Origin(exchange.id, tenant, api.settings.request_deadline_s),
-        prompt.ids,
-        model.text.chat_stop_ids,
-        budget_param=named if named in body.model_fields_set else "messages",
-        spliced=prompt.spliced,
-    )
-    envelope = Envelope("chat", f"chatcmpl-{exchange.id}", model.name, int(time.time()))
-    answer = None
-    if body.stream:
-        await answer_streamed(api, exchange, envelope, [choice], body)
-    else:
-        _, answer = await answer_whole(api, exchange, envelope, [choice])
-    remember_turn(model.text, api.memo, scope, prompt, choice.text.text, choice.text.ids)
-    return answer
+async def _chat(
+    api: ApiContext, exchange: Exchange, tenant: Tenant, body: ChatBody, model: ServedModel
+) -> JsonResponse | None:
+    scope = CacheScope(tenant.id, model.name)
+    prompt = await tokenize_messages(api, model, scope, body.messages, exchange.memory)
+    _count_cache_lookup(api.metrics.counters, prompt)
+    request = build_router_request(exchange.request_id, body, prompt.ids, model, tenant, api.settings)
+    output = OutputText(model.tokenizer.token_bytes, body.stop_strings, request.stop_token_ids)
+    response = await generate_response(api, exchange, body, [Choice(request, output, prompt.spliced_tokens)])
+    # The next turn must repeat these exact token ids to hit the worker's prefix cache.
+    cache_turn(model.tokenizer, api.token_cache, scope, prompt, output.text, output.ids)
+    return response
 
 
-async def render(
-    api: Api, model: ServedModel, scope: Scope, messages: Sequence[Message], memory: Reservation
+async def tokenize_messages(
+    api: ApiContext, model: ServedModel, scope: CacheScope, messages: Sequence[Message], memory: Reservation
 ) -> ChatPrompt:
-    """The prompt of a conversation. Raises ApiError if the template refuses it or it is too long."""
+    """Apply the model's chat template and tokenize the result.
+
+    Raises:
+        ApiError: 400 if the template rejects the messages or they exceed the context; 413 or 429 for lack of memory.
+    """
     meter = PromptMeter(model.max_context, "messages", memory)
+    template_messages = [_template_message(message) for message in messages]
     try:
-        return await chat_prompt(model.text, api.memo, scope, [_plain(message) for message in messages], meter)
-    except (NoChatTemplateError, TemplateRefusedError) as error:
+        return await build_chat_prompt(model.tokenizer, api.token_cache, scope, template_messages, meter)
+    except (NoChatTemplateError, TemplateRenderError) as error:
         raise bad_request(f"Invalid 'messages': {error}.", "messages", "invalid_value") from None
 
 
-def _plain(message: Message) -> TemplateMessage:
-    # Templates know no `developer`: it is OpenAI's newer name for `system`.
+def _template_message(message: Message) -> TemplateMessage:
+    # `developer` is OpenAI's newer name for `system`, and chat templates do not recognize it.
     return {"role": "system" if message.role == "developer" else message.role, "content": message.text}
 
 
-def _count(counters: RequestCounters, prompt: ChatPrompt) -> None:
-    counters.token_cache_hits += prompt.entry is not None
-    counters.token_cache_misses += prompt.entry is None and any(said["role"] == "assistant" for said in prompt.messages)
-    counters.token_cache_spliced_tokens += prompt.spliced
+def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
+    if prompt.cache_entry is not None:
+        counters.token_cache_hits += 1
+        counters.token_cache_spliced_tokens += prompt.spliced_tokens
+    elif any(message["role"] == "assistant" for message in prompt.messages):  # A first turn cannot hit.
+        counters.token_cache_misses += 1

@@ -1,61 +1,60 @@
-"""POST /v1/completions. A prompt is text or token ids; several prompts are several choices of one answer."""
+"""Handler for POST /v1/completions."""
 
 from __future__ import annotations
 
 import asyncio
-import time
+from functools import partial
 
 from services.ingress.errors import bad_request
-from services.ingress.http.endpoint import Api, Exchange
-from services.ingress.http.responses import JsonAnswer, while_connected
+from services.ingress.http.endpoint import Exchange, JsonResponse
 from services.ingress.limits import PromptMeter, Reservation, check_context
-from services.ingress.openai.answering import answer_streamed, answer_whole
-from services.ingress.openai.generation import Choice, Origin, plan
-from services.ingress.openai.responses import Envelope
-from services.ingress.openai.schemas import CompletionBody
+from services.ingress.openai.context import ApiContext
+from services.ingress.openai.generation import Choice
+from services.ingress.openai.request_fields import CompletionBody
+from services.ingress.openai.responses import generate_response
+from services.ingress.openai.router_request import build_router_request
+from services.ingress.openai.validation import parse_body
 from services.ingress.tenants import Tenant
+from services.ingress.text.output import OutputText
 from services.ingress.upstream.model_directory import ServedModel
 
-# What the API has always had; chats go on until the model ends them.
-_DEFAULT_MAX_TOKENS = 16
 
-
-async def completions(api: Api, exchange: Exchange) -> JsonAnswer | None:
-    tenant = exchange.tenant(api.tenants)
-    body = await exchange.body(CompletionBody, int(api.settings.max_body_bytes))
+async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate one choice per prompt, each as its own router request. Return None if the response was streamed."""
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(partial(parse_body, CompletionBody))
     model = await api.directory.find(body.model)
-    return await while_connected(exchange.receive, api.closing, _complete(api, exchange, tenant, body, model))
+    return await exchange.run_while_connected(_complete(api, exchange, tenant, body, model))
 
 
 async def _complete(
-    api: Api, exchange: Exchange, tenant: Tenant, body: CompletionBody, model: ServedModel
-) -> JsonAnswer | None:
-    origin = Origin(exchange.id, tenant, api.settings.request_deadline_s)
+    api: ApiContext, exchange: Exchange, tenant: Tenant, body: CompletionBody, model: ServedModel
+) -> JsonResponse | None:
     choices: list[Choice] = []
     for index, prompt in enumerate(body.prompts):
         if index:
-            await asyncio.sleep(0)  # short prompts are tokenized inline; let streams run between them
-        ids = await prompt_ids(model, prompt, exchange.memory)
-        choices.append(
-            plan(body, body.max_tokens, _DEFAULT_MAX_TOKENS, model, origin, ids, model.text.stop_ids, index=index)
-        )
-    envelope = Envelope("completion", f"cmpl-{exchange.id}", model.name, int(time.time()))
-    if body.stream:
-        await answer_streamed(api, exchange, envelope, choices, body)
-        return None
-    _, answer = await answer_whole(api, exchange, envelope, choices)
-    return answer
+            await asyncio.sleep(0)  # Short prompts are tokenized on the event loop, so yield to other streams.
+        prompt_ids = await tokenize_prompt(model, prompt, exchange.memory)
+        request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
+        request = build_router_request(request_id, body, prompt_ids, model, tenant, api.settings)
+        output = OutputText(model.tokenizer.token_bytes, body.stop_strings, request.stop_token_ids)
+        choices.append(Choice(request, output))
+    return await generate_response(api, exchange, body, choices)
 
 
-async def prompt_ids(model: ServedModel, prompt: str | list[int], memory: Reservation) -> list[int]:
-    """Token ids of a raw prompt; given ids are taken as they are. Raises ApiError (400, 413, 429)."""
+async def tokenize_prompt(model: ServedModel, prompt: str | list[int], memory: Reservation) -> list[int]:
+    """Tokenize a text prompt, or validate a prompt of token ids and return it unchanged.
+
+    Raises:
+        ApiError: 400 if the prompt exceeds the context or has an unknown id; 413 or 429 for lack of memory.
+    """
     if isinstance(prompt, str):
-        return await model.text.encode_prompt(prompt, PromptMeter(model.max_context, "prompt", memory))
+        return await model.tokenizer.encode_prompt(prompt, PromptMeter(model.max_context, "prompt", memory))
     check_context(len(prompt), model.max_context, "prompt")
-    beyond = next((token for token in prompt if token >= model.vocab_size), None)
-    if beyond is not None:
+    invalid_id = next((token for token in prompt if token >= model.vocab_size), None)
+    if invalid_id is not None:
         raise bad_request(
-            f"Invalid 'prompt': token id {beyond} is not below the vocabulary's {model.vocab_size}.",
+            f"Invalid 'prompt': token id {invalid_id} is not below the vocabulary's {model.vocab_size}.",
             "prompt",
             "invalid_value",
         )

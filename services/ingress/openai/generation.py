@@ -1,175 +1,124 @@
-"""One choice from its token ids to its text: what chat and completions have in common."""
+"""Run the choices of one API request on the cluster, detokenize their output and record their latency."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 
-from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Sampling
+from libs.contracts.segue.v1.common_pb2 import GenerationRequest
 from libs.service import telemetry
-from services.ingress.errors import ApiError, bad_request, context_exceeded
+from services.ingress.errors import ApiError
 from services.ingress.metrics import RequestMetrics
-from services.ingress.openai.schemas import GenerationBody
-from services.ingress.tenants import Tenant
-from services.ingress.text.output import ChoiceText
-from services.ingress.upstream.model_directory import ServedModel
-from services.ingress.upstream.router_client import Outcome, Upstream
-
-Show = Callable[[str], Awaitable[None]]
-"""Given new text of the choice."""
-
-# Zero means "off" on the wire; this keeps exactly the most likely token, which is what top_p 0 asks for.
-_SMALLEST_TOP_P = 1e-6
+from services.ingress.text.output import OutputText
+from services.ingress.upstream.router_client import GenerationResult, RouterClient
 
 
 @dataclass(frozen=True)
 class Choice:
-    """A choice to be generated."""
+    """One entry of a response's `choices`: its router request and the text generated so far."""
 
     request: GenerationRequest
-    text: ChoiceText
-    prompt_ids: Sequence[int] = field(repr=False)
-    spliced: int = 0
-    """How many prompt ids came from the turn memo."""
+    output: OutputText
+    spliced_tokens: int = 0
+    """Leading prompt ids that came from the token cache instead of the tokenizer."""
 
 
 @dataclass(frozen=True)
-class Generated:
-    """A generated choice."""
+class FinishedChoice:
+    """A choice after generation. Times are measured at the ingress, from the submission to a router."""
 
     choice: Choice
-    outcome: Outcome
+    result: GenerationResult
     ttft_ms: float
-    """From the submission to the first token, as seen here."""
     total_ms: float
 
     @property
     def prompt_tokens(self) -> int:
-        return len(self.choice.prompt_ids)
+        return len(self.choice.request.tokens)
 
     @property
     def cached_tokens(self) -> int:
-        usage = self.outcome.usage
+        """Prompt tokens whose KV cache was reused."""
+        usage = self.result.usage
         return 0 if usage is None else min(usage.cached_tokens, self.prompt_tokens)
 
     @property
     def completion_tokens(self) -> int:
-        """Up to the token that ended the text, that one included."""
-        return len(self.choice.text.ids)
+        """Generated tokens, up to and including the one that triggered a stop."""
+        return len(self.choice.output.ids)
 
 
-@dataclass(frozen=True)
-class Origin:
-    """Where a request comes from."""
+async def generate_choices(
+    client: RouterClient,
+    choices: Sequence[Choice],
+    metrics: RequestMetrics,
+    on_text: Callable[[int, str], Awaitable[None]] | None = None,
+) -> list[FinishedChoice]:
+    """Generate all choices concurrently. The first failure cancels the others.
 
-    request_id: str
-    tenant: Tenant
-    deadline_s: float
+    Args:
+        client: The connection to the routers.
+        choices: The choices to generate. The result has the same order.
+        metrics: Receives latencies and token counts.
+        on_text: Called with a choice's index and its new text. Calls never overlap, and exceptions propagate.
 
+    Raises:
+        ApiError: If the cluster rejects or fails a choice.
+    """
+    lock = asyncio.Lock()
 
-def plan(
-    body: GenerationBody,
-    budget: int | None,
-    default_budget: int,
-    model: ServedModel,
-    origin: Origin,
-    ids: Sequence[int],
-    stop_ids: Sequence[int],
-    *,
-    index: int = 0,
-    budget_param: str = "max_tokens",
-    spliced: int = 0,
-) -> Choice:
-    """A choice's request. Raises ApiError (400): empty prompt, or prompt and budget over the context."""
-    if not ids:
-        raise bad_request("The prompt is empty.", "prompt", "invalid_value")
-    room = model.max_context - len(ids)
-    if budget is None:
-        budget = min(default_budget, max(room, 1))
-    if budget > room:
-        raise context_exceeded(model.max_context, len(ids), budget, budget_param)
-    request = GenerationRequest(
-        request_id=origin.request_id if index == 0 else f"{origin.request_id}-{index}",
-        tenant=origin.tenant.id,
-        tenant_salt=origin.tenant.salt,
-        model=model.name,
-        tokens=ids,
-        output_start=len(ids),
-        max_new_tokens=budget,
-        sampling=_sampling(body),
-        stop_token_ids=stop_ids,
-        deadline_ms=int(origin.deadline_s * 1_000),
-    )
-    return Choice(request, ChoiceText(model.text.bytes_of, body.stops, stop_ids), ids, spliced)
-
-
-async def generate(upstream: Upstream, choice: Choice, show: Show, metrics: RequestMetrics) -> Generated:
-    """Runs one choice to its end. Raises ApiError, or what `show` raises."""
-    clock = asyncio.get_running_loop().time
-    started = clock()
-    first: float | None = None
-    last = started
-
-    async def take(tokens: Sequence[int]) -> bool:
-        nonlocal first, last
-        now = clock()
-        if first is None:
-            first = now
-            metrics.ttft.observe(now - started)
-        else:
-            # Tokens that came together share the time since the last ones.
-            metrics.inter_token.observe((now - last) / len(tokens))
-        last = now
-        text = choice.text.feed(tokens)
-        if text:
-            await show(text)
-        return choice.text.stop_string is None
-
-    with telemetry.span("generate", {"segue.request_id": choice.request.request_id}) as span:
-        choice.request.trace.traceparent, choice.request.trace.tracestate = telemetry.inject()
-        outcome = await upstream.run(choice.request, take)
-        rest = choice.text.finish()
-        if rest:
-            await show(rest)
-        span.set_attribute("segue.generated_tokens", len(choice.text.ids))
-        span.set_attribute("segue.routers", outcome.routers)
-    done = Generated(choice, outcome, 1_000 * ((first or clock()) - started), 1_000 * (clock() - started))
-    metrics.counters.prompt_tokens += done.prompt_tokens
-    metrics.counters.cached_tokens += done.cached_tokens
-    metrics.counters.completion_tokens += done.completion_tokens
-    return done
-
-
-async def generate_all(
-    upstream: Upstream, choices: Sequence[Choice], show: Callable[[int, str], Awaitable[None]], metrics: RequestMetrics
-) -> list[Generated]:
-    """Runs several choices at once; the first that fails ends all. `show` is never called twice at a time."""
-    turn = asyncio.Lock()
-
-    async def one(index: int, choice: Choice) -> Generated:
-        async def show_this(text: str) -> None:
-            async with turn:
-                await show(index, text)
-
-        return await generate(upstream, choice, show_this, metrics)
+    async def emit(index: int, text: str) -> None:
+        if text and on_text is not None:
+            async with lock:
+                await on_text(index, text)
 
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one(index, choice)) for index, choice in enumerate(choices)]
-    except BaseExceptionGroup as failed:
-        told = next((error for error in failed.exceptions if isinstance(error, ApiError)), failed.exceptions[0])
-        raise told from None
+            tasks = [
+                group.create_task(_generate(client, choice, metrics, partial(emit, index)))
+                for index, choice in enumerate(choices)
+            ]
+    except BaseExceptionGroup as failures:
+        api_errors = (error for error in failures.exceptions if isinstance(error, ApiError))
+        raise next(api_errors, failures.exceptions[0]) from None
     return [task.result() for task in tasks]
 
 
-def _sampling(body: GenerationBody) -> Sampling:
-    """OpenAI's defaults: temperature 1, top_p 1. A seed that is not given is drawn here, once for all attempts."""
-    return Sampling(
-        temperature=1.0 if body.temperature is None else body.temperature,
-        top_p=1.0 if body.top_p is None else max(body.top_p, _SMALLEST_TOP_P),
-        presence_penalty=body.presence_penalty or 0.0,
-        frequency_penalty=body.frequency_penalty or 0.0,
-        seed=secrets.randbits(64) if body.seed is None else body.seed & 0xFFFF_FFFF_FFFF_FFFF,
+async def _generate(
+    client: RouterClient, choice: Choice, metrics: RequestMetrics, emit: Callable[[str], Awaitable[None]]
+) -> FinishedChoice:
+    clock = asyncio.get_running_loop().time
+    started_at = last_token_at = clock()
+    first_token_at: float | None = None
+
+    async def on_tokens(tokens: Sequence[int]) -> bool:
+        nonlocal first_token_at, last_token_at
+        now = clock()
+        if first_token_at is None:
+            first_token_at = now
+            metrics.ttft.observe(now - started_at)
+        else:
+            metrics.inter_token.observe((now - last_token_at) / len(tokens))
+        last_token_at = now
+        await emit(choice.output.feed(tokens))
+        # Workers never see text, so the ingress must cancel the request when a stop string matches.
+        return choice.output.stop_string is None
+
+    with telemetry.span("generate", {"segue.request_id": choice.request.request_id}) as span:
+        choice.request.trace.traceparent, choice.request.trace.tracestate = telemetry.inject()
+        result = await client.generate(choice.request, on_tokens)
+        await emit(choice.output.finish())
+        span.set_attribute("segue.generated_tokens", len(choice.output.ids))
+        span.set_attribute("segue.routers", result.routers_used)
+    finished = FinishedChoice(
+        choice,
+        result,
+        ttft_ms=1_000 * ((first_token_at or clock()) - started_at),
+        total_ms=1_000 * (clock() - started_at),
     )
+    metrics.counters.prompt_tokens += finished.prompt_tokens
+    metrics.counters.cached_tokens += finished.cached_tokens
+    metrics.counters.completion_tokens += finished.completion_tokens
+    return finished

@@ -1,148 +1,110 @@
-"""The OpenAI API's objects, built. Segue's own addition is the object `segue`, which tells how a request was served;
-clients that do not know it ignore it."""
+"""Produce chat and completion responses in OpenAI's format, as one JSON body or as a stream of chunks."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import groupby
-from typing import Any, Literal
 
-from libs.contracts.segue.v1.common_pb2 import Tier, Usage
-from libs.contracts.segue.v1.router_pb2 import AttemptReport
-from services.ingress.openai.generation import Generated
-
-Json = dict[str, Any]
-Kind = Literal["chat", "completion"]
+from services.ingress.http.endpoint import Exchange, JsonResponse
+from services.ingress.openai.context import ApiContext
+from services.ingress.openai.generation import Choice, FinishedChoice, generate_choices
+from services.ingress.openai.request_fields import ChatBody, GenerationBody
+from services.ingress.openai.serving_details import Json, serving_details
 
 
-@dataclass(frozen=True)
-class Envelope:
-    """What all objects of one response share."""
+async def generate_response(
+    api: ApiContext, exchange: Exchange, body: GenerationBody, choices: Sequence[Choice]
+) -> JsonResponse | None:
+    """Generate the choices and return the response, or stream it and return None if the request sets `stream`."""
+    builder = _ResponseBuilder(exchange, body)
+    if not body.stream:
+        return JsonResponse(builder.full_response(await generate_choices(api.router_client, choices, api.metrics)))
 
-    kind: Kind
-    id: str
-    model: str
-    created: int
+    response = exchange.response
+    needs_role_chunk = set(range(len(choices))) if isinstance(body, ChatBody) else set()
 
-    def whole(self, generated: Sequence[Generated], segue: object) -> Json:
-        """The body of an answer that is not streamed."""
-        choices = [self._choice(index, one) for index, one in enumerate(generated)]
-        name = "chat.completion" if self.kind == "chat" else "text_completion"
-        return self._object(name, choices) | {"usage": usage(generated), "segue": segue}
+    async def send_chunk(index: int, text: str, finish_reason: str | None = None) -> None:
+        # The role chunk waits for the first output, so that an earlier error can still set the HTTP status.
+        if index in needs_role_chunk:
+            needs_role_chunk.remove(index)
+            await response.send_event(builder.role_chunk(index))
+        await response.send_event(builder.text_chunk(index, text, finish_reason))
 
-    def opening(self, index: int) -> Json:
-        """A chat stream begins by saying whose turn it is."""
-        return self._chunk(index, {"role": "assistant", "content": ""}, None)
-
-    def piece(self, index: int, text: str) -> Json:
-        return self._chunk(index, {"content": text} if self.kind == "chat" else text, None)
-
-    def closing(self, index: int, finish_reason: str) -> Json:
-        return self._chunk(index, {} if self.kind == "chat" else "", finish_reason)
-
-    def final_usage(self, generated: Sequence[Generated], segue: object) -> Json:
-        """The last object of a stream that was asked for usage: no choices."""
-        return self._object(self._chunk_name, []) | {"usage": usage(generated), "segue": segue}
-
-    @property
-    def _chunk_name(self) -> str:
-        return "chat.completion.chunk" if self.kind == "chat" else "text_completion"
-
-    def _object(self, name: str, choices: list[Json]) -> Json:
-        return {"id": self.id, "object": name, "created": self.created, "model": self.model, "choices": choices}
-
-    def _choice(self, index: int, one: Generated) -> Json:
-        text = one.choice.text
-        said: Json = (
-            {"message": {"role": "assistant", "content": text.text}} if self.kind == "chat" else {"text": text.text}
-        )
-        return {"index": index, **said, "logprobs": None, "finish_reason": text.finish_reason}
-
-    def _chunk(self, index: int, content: Json | str, finish_reason: str | None) -> Json:
-        said = {"delta": content} if self.kind == "chat" else {"text": content}
-        choice = {"index": index, **said, "logprobs": None, "finish_reason": finish_reason}
-        return self._object(self._chunk_name, [choice])
+    finished = await generate_choices(api.router_client, choices, api.metrics, send_chunk)
+    for index, choice in enumerate(choices):
+        await send_chunk(index, "", choice.output.finish_reason)
+    if body.include_usage:
+        await response.send_event(builder.usage_chunk(finished))
+    await response.send_event("[DONE]")
+    await response.end_stream()
+    return None
 
 
-def usage(generated: Sequence[Generated]) -> Json:
-    """Of all choices together."""
-    prompt = sum(one.prompt_tokens for one in generated)
-    completion = sum(one.completion_tokens for one in generated)
-    return {
-        "prompt_tokens": prompt,
-        "completion_tokens": completion,
-        "total_tokens": prompt + completion,
-        "prompt_tokens_details": {"cached_tokens": sum(one.cached_tokens for one in generated)},
-    }
+class _ResponseBuilder:
+    """Build the JSON objects of one response, which all share an id, a type, a creation time and a model."""
 
-
-def served(generated: Sequence[Generated], with_ids: bool) -> Json | list[Json]:
-    """The `segue` object: of the one choice, or a list of one object a choice."""
-    objects = [_served(one, with_ids) for one in generated]
-    return objects[0] if len(objects) == 1 else objects
-
-
-def _served(one: Generated, with_ids: bool) -> Json:
-    attempts = one.outcome.attempts
-    told: Json = {
-        "request_id": one.choice.request.request_id,
-        "routers": one.outcome.routers,
-        "ttft_ms": round(one.ttft_ms, 3),
-        "total_ms": round(one.total_ms, 3),
-        "prompt_tokens": one.prompt_tokens,
-        **_token_counts(one.outcome.usage or Usage()),
-        "cached_tokens": one.cached_tokens,
-        "spliced_tokens": one.choice.spliced,
-    }
-    if attempts:
-        details, last = [_attempt(report) for report in attempts], attempts[-1]
-        told |= {
-            "worker": last.worker,
-            "workers": [worker for worker, _ in groupby(report.worker for report in attempts)],
-            "epoch": last.epoch,
-            "attempts": last.attempt,
-            # Like ttft_ms and the token counts, these describe how the first token was produced.
-            **{name: details[0][name] for name in ("tier", "predicted_ttft_ms", "timings")},
-            "attempt_details": details,
+    def __init__(self, exchange: Exchange, body: GenerationBody) -> None:
+        self._is_chat = isinstance(body, ChatBody)
+        self._include_usage = body.include_usage
+        self._include_token_ids = exchange.request.headers.get("x-segue-token-ids") == "1"
+        if self._is_chat:
+            id_prefix, object_type = "chatcmpl", "chat.completion.chunk" if body.stream else "chat.completion"
+        else:
+            id_prefix, object_type = "cmpl", "text_completion"
+        self._header: Json = {
+            "id": f"{id_prefix}-{exchange.request_id}",
+            "object": object_type,
+            "created": int(time.time()),
+            "model": body.model,
         }
-    if with_ids:
-        told |= {"prompt_token_ids": list(one.choice.prompt_ids), "token_ids": one.choice.text.ids}
-    return told
+
+    def full_response(self, finished: Sequence[FinishedChoice]) -> Json:
+        """Return the body of a non-streaming response."""
+        choices = []
+        for index, item in enumerate(finished):
+            text = item.choice.output.text
+            content: Json = {"message": {"role": "assistant", "content": text}} if self._is_chat else {"text": text}
+            choices.append(_choice_object(index, content, item.choice.output.finish_reason))
+        return self._with_usage(choices, finished)
+
+    def role_chunk(self, index: int) -> Json:
+        """Return the first chunk of a streamed chat choice."""
+        return self._chunk(_choice_object(index, {"delta": {"role": "assistant", "content": ""}}, None))
+
+    def text_chunk(self, index: int, text: str, finish_reason: str | None) -> Json:
+        """Return a chunk with new text or, at the end of the choice, its finish reason."""
+        delta = {"content": text} if text else {}
+        return self._chunk(_choice_object(index, {"delta": delta} if self._is_chat else {"text": text}, finish_reason))
+
+    def usage_chunk(self, finished: Sequence[FinishedChoice]) -> Json:
+        """Return the last chunk of a stream with `include_usage`."""
+        return self._with_usage([], finished)
+
+    def _chunk(self, choice: Json) -> Json:
+        chunk = self._header | {"choices": [choice]}
+        if self._include_usage:
+            chunk["usage"] = None  # OpenAI sends the field in every chunk and fills it only in the last.
+        return chunk
+
+    def _with_usage(self, choices: list[Json], finished: Sequence[FinishedChoice]) -> Json:
+        details = [serving_details(choice, self._include_token_ids) for choice in finished]
+        return self._header | {
+            "choices": choices,
+            "usage": _total_usage(finished),
+            "segue": details[0] if len(details) == 1 else details,
+        }
 
 
-def _attempt(report: AttemptReport) -> Json:
-    times = report.timings
+def _choice_object(index: int, content: Json, finish_reason: str | None) -> Json:
+    return {"index": index, **content, "logprobs": None, "finish_reason": finish_reason}
+
+
+def _total_usage(finished: Sequence[FinishedChoice]) -> Json:
+    prompt_tokens = sum(choice.prompt_tokens for choice in finished)
+    completion_tokens = sum(choice.completion_tokens for choice in finished)
     return {
-        "attempt": report.attempt,
-        "worker": report.worker,
-        "epoch": report.epoch,
-        "resumed_at": report.resumed_at,
-        "tier": tier_name(report.tier),
-        **_token_counts(report.usage),
-        "predicted_ttft_ms": round(report.predicted_ttft_ms, 3),
-        "ttft_ms": round(report.ttft_ms, 3),
-        "timings": {
-            "queue_ms": round(times.queue_ms, 3),
-            "restore_ms": round(times.restore_ms, 3),
-            "prefill_ms": round(times.prefill_ms, 3),
-            "first_token_ms": round(times.first_token_ms, 3),
-            "ttft_ms": round(times.ttft_ms, 3),
-        },
+        "prompt_tokens": prompt_tokens,
+        "completion_tokens": completion_tokens,
+        "total_tokens": prompt_tokens + completion_tokens,
+        "prompt_tokens_details": {"cached_tokens": sum(choice.cached_tokens for choice in finished)},
     }
-
-
-def _token_counts(counts: Usage) -> Json:
-    return {
-        "cached_tokens": counts.cached_tokens,
-        "restored_tokens": counts.restored_tokens,
-        "computed_tokens": counts.computed_tokens,
-        "restored_by_tier": {
-            tier_name(part.tier): {"tokens": part.tokens, "bytes": part.bytes} for part in counts.restored_by_tier
-        },
-    }
-
-
-def tier_name(tier: Tier) -> str:
-    """TIER_SSD → `ssd`."""
-    return Tier.Name(tier).removeprefix("TIER_").lower()

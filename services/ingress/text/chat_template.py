@@ -1,9 +1,7 @@
-"""Chat templates: the model's own Jinja source, rendered as transformers renders it.
+"""Render a model's Jinja chat template like transformers' `apply_chat_template`, without importing transformers.
 
-The environment is that of `apply_chat_template` (sandboxed, immutable, trimmed blocks, loop controls,
-`raise_exception`, `strftime_now`, `tojson` without HTML escaping, `{% generation %}`), so that a conversation becomes
-the text its model was trained on. Templates are code from elsewhere: they see plain strings, lists and mappings only,
-and are not given a clock or the file system beyond `strftime_now`.
+The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
+was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data.
 """
 
 from __future__ import annotations
@@ -17,47 +15,57 @@ import jinja2
 import jinja2.ext
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-Message = Mapping[str, str]
-"""`role` and `content`."""
+TemplateMessage = Mapping[str, str]
+"""A chat message with the keys `role` and `content`."""
 
 
-class TemplateRefusedError(ValueError):
-    """The template does not take this conversation; the text says why, in the template's own words."""
+class TemplateRenderError(ValueError):
+    """The template failed on a conversation, for example because its roles do not alternate."""
 
 
 class InvalidTemplateError(ValueError):
-    """The source is not a template."""
+    """The template has a syntax error."""
 
 
 class ChatTemplate:
-    """One compiled template."""
+    """A compiled chat template.
 
-    def __init__(self, source: str, variables: Mapping[str, str]) -> None:
-        """`variables`: the tokenizer's named special tokens, e.g. `bos_token`. Raises InvalidTemplateError."""
+    Args:
+        source: The Jinja source.
+        special_tokens: Template variables such as `bos_token`, and their text.
+
+    Raises:
+        InvalidTemplateError: If the source does not compile.
+    """
+
+    def __init__(self, source: str, special_tokens: Mapping[str, str]) -> None:
         self.source = source
-        self._variables = dict(variables)
+        self._special_tokens = dict(special_tokens)
         try:
             self._template = _ENVIRONMENT.from_string(source)
         except jinja2.TemplateSyntaxError as error:
             raise InvalidTemplateError(f"line {error.lineno}: {error.message}") from error
 
-    def render(self, messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-        """The conversation's text, with the opening of the assistant's turn if asked for. Raises
-        TemplateRefusedError."""
+    def render(self, messages: Sequence[TemplateMessage], *, add_generation_prompt: bool) -> str:
+        """Return the conversation as text. `add_generation_prompt` appends the start of an assistant turn.
+
+        Raises:
+            TemplateRenderError: If the template rejects the conversation.
+        """
         try:
             return self._template.render(
                 messages=[dict(message) for message in messages],
                 tools=None,
                 documents=None,
                 add_generation_prompt=add_generation_prompt,
-                **self._variables,
+                **self._special_tokens,
             )
         except (jinja2.TemplateError, TypeError, KeyError, ValueError, AttributeError, ArithmeticError) as error:
-            raise TemplateRefusedError(str(error) or type(error).__name__) from error
+            raise TemplateRenderError(str(error) or type(error).__name__) from error
 
 
 class _GenerationBlock(jinja2.ext.Extension):
-    """`{% generation %}…{% endgeneration %}` marks the assistant's text for training; here it changes nothing."""
+    """Accept `{% generation %}` blocks, which only matter in training, and render their content unchanged."""
 
     tags = {"generation"}  # noqa: RUF012  (the base class declares it as an instance variable)
 
@@ -71,7 +79,7 @@ def _raise_exception(message: str) -> None:
 
 
 def _strftime_now(pattern: str) -> str:
-    return datetime.now().strftime(pattern)  # local time, as transformers has it
+    return datetime.now().strftime(pattern)  # transformers also uses local time.
 
 
 def _tojson(

@@ -1,17 +1,13 @@
-"""Token ids to text, one token at a time, never a broken character.
+"""Incremental detokenization that takes constant time per token and never emits a partial character.
 
-Every token of the two decoder families that causal language models use stands for a fixed sequence of bytes:
+In both supported decoder families, each token maps to a fixed byte sequence:
 
-- byte level (GPT-2, Llama 3, Qwen, Mistral Tekken): each character of the token names one byte;
-- metaspace with byte fallback (Llama 2, Mistral, Gemma): `▁` is a space, `<0xE4>` is one byte, the rest is UTF-8.
+- Byte level (GPT-2, Llama 3, Qwen, Mistral Tekken): each character of the token encodes one byte.
+- Metaspace with byte fallback (Llama 2, Mistral, Gemma): `▁` is a space, `<0xE4>` is one byte, the rest is UTF-8.
 
-So text is the UTF-8 decoding of the bytes' concatenation, which an incremental decoder yields at constant cost a token,
-holding back at most three bytes of an unfinished character. Malformed bytes become U+FFFD by the "maximal subpart"
-practice (Unicode 15, section 3.9), as `tokenizers` does for byte-level vocabularies; for byte fallback `tokenizers`
-replaces every byte of a run that holds one bad byte, this module only the bad ones. Special tokens have no text.
-
-Text is read in the context of the prompt: the space that a metaspace decoder strips from the beginning of a whole
-text is kept, because generated text is not the beginning.
+Detokenizing is therefore incremental UTF-8 decoding. The result differs from `Tokenizer.decode` in two ways. A leading
+space is kept, because generated text continues the prompt. In a run of fallback bytes, only the malformed bytes become
+U+FFFD, where the library replaces the whole run.
 """
 
 from __future__ import annotations
@@ -28,72 +24,73 @@ _BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 
 
 class UnsupportedDecoderError(ValueError):
-    """The tokenizer's decoder is of neither family."""
+    """The tokenizer's decoder is neither byte-level nor metaspace."""
 
 
 class TokenBytes:
-    """The bytes of each token id of one tokenizer. Looked up once per id; shared by all requests."""
+    """A lazily filled table from token id to bytes, shared by all requests for a model.
+
+    Raises:
+        UnsupportedDecoderError: If the tokenizer's tokens do not map to fixed bytes.
+    """
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        """Raises UnsupportedDecoderError."""
         self._tokenizer = tokenizer
         kinds = _decoder_kinds(tokenizer)
         self._byte_level = "ByteLevel" in kinds
-        known = {"ByteLevel", "Replace", "ByteFallback", "Fuse", "Strip", "Metaspace"}
-        if not kinds or kinds - known:
+        supported = {"ByteLevel", "Replace", "ByteFallback", "Fuse", "Strip", "Metaspace"}
+        if not kinds or kinds - supported:
             raise UnsupportedDecoderError(
-                f"the tokenizer's decoder is {sorted(kinds - known) or 'missing'}: "
-                "a byte-level or a metaspace decoder is needed, as nearly every causal language model has"
+                f"the tokenizer's decoder is {sorted(kinds - supported) or 'missing'}: "
+                "use a model with a byte-level or metaspace decoder"
             )
-        self._special = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
-        self._known: dict[int, bytes] = {}
+        self._special_ids = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        self._cache: dict[int, bytes] = {}
 
     def __getitem__(self, token_id: int) -> bytes:
-        """Empty for special tokens and for ids the tokenizer does not know (rows that pad an embedding)."""
-        found = self._known.get(token_id)
-        if found is None:
-            found = self._known[token_id] = self._bytes_of(token_id)
-        return found
+        """Return a token's bytes. Special tokens and unknown ids, such as embedding padding, have none."""
+        value = self._cache.get(token_id)
+        if value is None:
+            value = self._cache[token_id] = self._decode_token(token_id)
+        return value
 
-    def _bytes_of(self, token_id: int) -> bytes:
-        token = None if token_id in self._special else self._tokenizer.id_to_token(token_id)
+    def _decode_token(self, token_id: int) -> bytes:
+        token = None if token_id in self._special_ids else self._tokenizer.id_to_token(token_id)
         if token is None:
             return b""
         if self._byte_level:
-            named = [_BYTE_OF.get(character) for character in token]
-            # An added token may hold characters that name no byte; then it stands for itself.
-            return token.encode() if None in named else bytes(byte for byte in named if byte is not None)
+            byte_values = [_GPT2_ALPHABET.get(character) for character in token]
+            # An added token with characters outside the byte alphabet is literal text.
+            return token.encode() if None in byte_values else bytes(byte for byte in byte_values if byte is not None)
         as_byte = _BYTE_TOKEN.fullmatch(token)
         return bytes([int(as_byte[1], 16)]) if as_byte else token.replace(_METASPACE, " ").encode()
 
 
 class Detokenizer:
-    """One text in the making. The concatenation of all `feed` results and `finish` is the text of all ids."""
+    """Decode one stream of token ids, buffering the bytes of an incomplete character."""
 
-    def __init__(self, table: TokenBytes) -> None:
-        self._table = table
+    def __init__(self, token_bytes: TokenBytes) -> None:
+        self._token_bytes = token_bytes
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def feed(self, token_id: int) -> str:
-        """The characters that this token completes; may be none."""
-        return self._decoder.decode(self._table[token_id])
+        """Return the characters that this token completes, which may be none."""
+        return self._decoder.decode(self._token_bytes[token_id])
 
     @property
-    def complete(self) -> bool:
-        """Whether no unfinished character is held back."""
+    def at_character_boundary(self) -> bool:
+        """Whether all bytes fed so far have been returned as text."""
         return not self._decoder.getstate()[0]
 
     def finish(self) -> str:
-        """U+FFFD for a character that never became complete; otherwise nothing."""
+        """End the stream. Return U+FFFD if a character is incomplete, and otherwise an empty string."""
         return self._decoder.decode(b"", final=True)
 
 
-def text_of(table: TokenBytes, ids: Sequence[int]) -> str:
-    """The whole text of some ids."""
-    return b"".join(table[token_id] for token_id in ids).decode("utf-8", "replace")
 
 
 def _decoder_kinds(tokenizer: Tokenizer) -> set[str]:
+    """Return the types of the steps in the tokenizer's decoder."""
     if tokenizer.decoder is None:
         return set()
     # Pickling state is the decoder's JSON; to_str() would serialize the vocabulary too (33 MB for Gemma).
@@ -105,12 +102,12 @@ def _decoder_kinds(tokenizer: Tokenizer) -> set[str]:
     return {part["type"] for part in parts}
 
 
-def _byte_names() -> dict[str, int]:
-    """GPT-2's alphabet: printable bytes name themselves, the others the characters from U+0100 on, in order."""
+def _gpt2_alphabet() -> dict[str, int]:
+    """Map GPT-2's token characters to bytes. Printable bytes encode themselves; the others start at U+0100."""
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-    names = {chr(byte): byte for byte in printable}
+    alphabet = {chr(byte): byte for byte in printable}
     others = (byte for byte in range(256) if byte not in set(printable))
-    return names | {chr(0x100 + index): byte for index, byte in enumerate(others)}
+    return alphabet | {chr(0x100 + index): byte for index, byte in enumerate(others)}
 
 
-_BYTE_OF = _byte_names()
+_GPT2_ALPHABET = _gpt2_alphabet()

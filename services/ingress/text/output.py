@@ -1,8 +1,4 @@
-"""The text of one generated choice: tokens in, showable text out, and why it ended.
-
-Tokens are taken one by one, however they were batched on the way, so that a stop string ends the choice at the very
-token that completes it and usage counts the tokens up to there.
-"""
+"""Turn a stream of generated token ids into response text, applying stop tokens and stop strings."""
 
 from __future__ import annotations
 
@@ -15,56 +11,64 @@ from services.ingress.text.stop_strings import StopMatcher
 FinishReason = Literal["stop", "length"]
 
 
-class ChoiceText:
-    """One choice. `ids` are the tokens taken, `text` is what was shown."""
+class OutputText:
+    """The output of one choice.
 
-    def __init__(self, table: TokenBytes, stop_strings: Sequence[str], stop_ids: Collection[int]) -> None:
-        self._detokenizer = Detokenizer(table)
+    Tokens are processed one at a time, so the text and the token count do not depend on how they were batched.
+
+    Attributes:
+        ids: The generated ids, up to and including the one that triggered a stop.
+        stopped: Whether a stop token or stop string was seen.
+    """
+
+    def __init__(self, token_bytes: TokenBytes, stop_strings: Sequence[str], stop_ids: Collection[int]) -> None:
+        self._detokenizer = Detokenizer(token_bytes)
         self._matcher = StopMatcher(stop_strings)
         self._stop_ids = frozenset(stop_ids)
-        self._shown: list[str] = []
+        self._pieces: list[str] = []
         self.ids: list[int] = []
         self.stopped = False
 
     def feed(self, tokens: Sequence[int]) -> str:
-        """New text to show. Once `stopped`, further tokens are neither shown nor counted."""
-        shown = []
+        """Consume tokens and return the new text that is safe to send. Tokens after a stop are ignored."""
+        visible = []
         for token in tokens:
             if self.stopped:
                 break
             self.ids.append(token)
             if token in self._stop_ids:
-                self.stopped = True  # its own text, if it has any, is not part of the answer
+                self.stopped = True  # A stop token is counted, but its text is left out.
             else:
-                shown.append(self._match(self._detokenizer.feed(token)))
-        return self._show("".join(shown))
+                visible.append(self._apply_stop_strings(self._detokenizer.feed(token)))
+        return self._append("".join(visible))
 
     def finish(self) -> str:
-        """The rest of the text: nothing after a stop string."""
+        """Return the text that is still buffered when generation ends."""
         tail = self._matcher.feed(self._detokenizer.finish())
         self.stopped = self.stopped or self._matcher.matched is not None
-        return self._show(tail + self._matcher.finish())
+        return self._append(tail + self._matcher.finish())
 
     @property
     def text(self) -> str:
-        return "".join(self._shown)
+        """All text returned by `feed` and `finish` so far."""
+        return "".join(self._pieces)
 
     @property
     def stop_string(self) -> str | None:
-        """The stop string that ended the choice."""
+        """The stop string that matched, if any."""
         return self._matcher.matched
 
     @property
     def finish_reason(self) -> FinishReason:
-        """Of an ended choice."""
+        """OpenAI's `finish_reason`, valid after `finish`."""
         return "stop" if self.stopped else "length"
 
-    def _match(self, text: str) -> str:
-        shown = self._matcher.feed(text) if text else ""
+    def _apply_stop_strings(self, text: str) -> str:
+        visible = self._matcher.feed(text) if text else ""
         self.stopped = self._matcher.matched is not None
-        return shown
+        return visible
 
-    def _show(self, text: str) -> str:
+    def _append(self, text: str) -> str:
         if text:
-            self._shown.append(text)
+            self._pieces.append(text)
         return text

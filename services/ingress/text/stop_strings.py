@@ -1,9 +1,4 @@
-"""Stop strings, matched across any division of the text.
-
-A text ends where a stop string is first complete; it is cut at that string's first character (at the longest one's, if
-several are complete at the same character). This does not depend on how the text arrives. Text that might still become
-a stop string is held back: it is the longest suffix that is a proper prefix of one.
-"""
+"""Find stop strings in streamed text, even when they span several pieces."""
 
 from __future__ import annotations
 
@@ -11,36 +6,43 @@ from collections.abc import Sequence
 
 
 class StopMatcher:
-    """Feed text, get back what may be shown."""
+    """Pass text through up to the first stop string, which is left out.
+
+    The stop string that ends first wins, and the longest one breaks a tie. A suffix that could still grow into a stop
+    string is buffered, so the result does not depend on how the text is split.
+
+    Attributes:
+        matched: The stop string that was found, if any.
+    """
 
     def __init__(self, stops: Sequence[str]) -> None:
-        """`stops`: non-empty strings; none of them = nothing is held back."""
         if not all(stops):
-            raise ValueError("a stop string is empty: it would end every text before it begins")
+            raise ValueError("stop strings must not be empty")
         self._stops = tuple(stops)
-        self._held = ""
+        self._buffered = ""
         self.matched: str | None = None
 
     def feed(self, text: str) -> str:
-        """What of the text so far can be shown now. After a match nothing more is."""
+        """Consume `text` and return the text that is now safe to send. After a match this is always empty."""
         if self.matched is not None:
             return ""
-        buffer = self._held + text
-        ends = [(at + len(stop), at, stop) for stop in self._stops if (at := buffer.find(stop)) >= 0]
-        if ends:
-            _, at, self.matched = min(ends)
-            self._held = ""
-            return buffer[:at]
-        keep = self._length_held(buffer)
-        self._held = buffer[len(buffer) - keep :]
+        buffer = self._buffered + text
+        matches = [(start + len(stop), start, stop) for stop in self._stops if (start := buffer.find(stop)) >= 0]
+        if matches:
+            _, start, self.matched = min(matches)
+            self._buffered = ""
+            return buffer[:start]
+        keep = self._partial_match_length(buffer)
+        self._buffered = buffer[len(buffer) - keep :]
         return buffer[: len(buffer) - keep]
 
     def finish(self) -> str:
-        """The text held back, which can no longer become a stop string."""
-        held, self._held = self._held, ""
-        return held
+        """Return the buffered text at the end of the stream."""
+        buffered, self._buffered = self._buffered, ""
+        return buffered
 
-    def _length_held(self, buffer: str) -> int:
+    def _partial_match_length(self, buffer: str) -> int:
+        """Return the length of the longest suffix of `buffer` that is a proper prefix of a stop string."""
         longest = 0
         for stop in self._stops:
             for length in range(min(len(stop) - 1, len(buffer)), longest, -1):

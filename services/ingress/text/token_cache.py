@@ -1,17 +1,10 @@
-"""Turn memo: which exact token ids stand behind a conversation's text.
+"""Cache the exact token ids of chat turns, so that the next turn hits the workers' prefix cache.
 
-A model that generated `[th, e]` may find `[the]` when the text is tokenized again for the next turn: other ids, another
-hash chain, and none of the attention state of its own answer is found. So ingress remembers, per tenant and model, the
-rendered text up to the end of an answer and the ids that were really processed for it (prompt and generated). The next
-turn's rendered text begins with that text; its ids are those, followed by the tokenization of the rest alone.
+A model may generate `[th, e]` where the tokenizer would produce `[the]`. Retokenizing the conversation for the next
+turn would then change the ids, and the KV cache from that point on could not be reused. This cache maps the rendered
+conversation, up to the end of a reply, to the ids that the model actually processed. A miss only costs extra prefill.
 
-Exactness of the text: an entry is only made if the ids decode to exactly the text the template shows (a template may
-trim an answer; then the ids of a trailing token are left out, or there is no entry). The rest is tokenized apart only
-from a boundary on (see text_model), where that gives the ids of the whole. A miss costs cache hits, nothing else.
-
-Bounded: entries hold only the ids after their parent's, and count their bytes; least recently used go first. A use
-moves an entry and then its parents to the recent end, so whatever is evicted has no child left. Texts are not kept,
-only their BLAKE2b-256 digests. Tenants share nothing: the tenant and the model are the key of a table of its own.
+Texts are stored as digests, and each entry stores only the ids added since the previous turn.
 """
 
 from __future__ import annotations
@@ -24,37 +17,38 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-_ENTRY_BYTES = 256  # digest, object and dictionary overhead, about
-_TOTAL_BYTES = 64 << 20
-# A look-up runs on the event loop before the prompt's length is known. Stopping it early costs only cache hits.
-_MAX_BOUNDARIES = 1 << 14
-_MAX_BOUNDARY_CHARACTERS = 256
+_ENTRY_OVERHEAD_BYTES = 256  # An estimate for the digest, the object and its dictionary slot.
+_MAX_TOTAL_BYTES = 64 << 20
+# A lookup runs on the event loop before the prompt's length is known. Stopping it early costs only cache hits.
+_MAX_SPLIT_POINTS = 1 << 14
+_MAX_SPECIAL_TOKEN_CHARACTERS = 256
 
 
 @dataclass(frozen=True)
-class Scope:
-    """Whose turns: nothing is shared between scopes."""
+class CacheScope:
+    """A partition of the cache. Tenants and models never share entries."""
 
     tenant: str
     model: str
 
 
 @dataclass(frozen=True, eq=False)
-class Entry:
-    """One remembered turn."""
+class CacheEntry:
+    """One turn of a conversation, linked to the previous turn."""
 
     digest: bytes
-    parent: Entry | None
+    parent: CacheEntry | None
     suffix: array[int]
-    """Ids after the parent's."""
+    """The token ids that follow those of `parent`."""
 
     @property
-    def bytes(self) -> int:
-        return len(self.suffix) * self.suffix.itemsize + _ENTRY_BYTES
+    def size_bytes(self) -> int:
+        return len(self.suffix) * self.suffix.itemsize + _ENTRY_OVERHEAD_BYTES
 
     def ids(self) -> list[int]:
+        """Return the ids of the whole conversation up to the end of this turn."""
         parts: list[array[int]] = []
-        entry: Entry | None = self
+        entry: CacheEntry | None = self
         while entry is not None:
             parts.append(entry.suffix)
             entry = entry.parent
@@ -62,89 +56,99 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Found:
-    """A remembered beginning of a text: its first `length` characters have these ids."""
+class CacheHit:
+    """A cached prefix of a text: its first `length` characters correspond to `ids`."""
 
-    entry: Entry
+    entry: CacheEntry
     length: int
     ids: list[int]
 
 
-class _Table:
+class _ScopeTable:
+    """The entries of one scope by text digest, least recently used first."""
     def __init__(self) -> None:
-        self.entries: OrderedDict[bytes, Entry] = OrderedDict()
-        self.bytes = 0
+        self.entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
+        self.size_bytes = 0
         self.max_text_length = 0
 
 
-class TurnMemo:
-    """All scopes' turns. Not thread-safe: used from one event loop."""
+class TokenCache:
+    """An LRU cache from conversation text to token ids. It is not thread-safe.
+
+    Args:
+        bytes_per_scope: Capacity per tenant and model; 0 disables the cache. All scopes together are limited to
+            64 MiB, or to this value if it is larger.
+        max_scopes: Maximum number of scopes. The least recently used scope is evicted whole.
+    """
 
     def __init__(self, bytes_per_scope: int, max_scopes: int) -> None:
-        """All scopes together hold at most 64 MiB, or `bytes_per_scope` if that is more. 0 bytes = remember nothing."""
-        self._limit = bytes_per_scope
+        self._bytes_per_scope = bytes_per_scope
         self._max_scopes = max_scopes
-        self._tables: OrderedDict[Scope, _Table] = OrderedDict()
+        self._tables: OrderedDict[CacheScope, _ScopeTable] = OrderedDict()
 
     @property
-    def bytes(self) -> int:
-        return sum(table.bytes for table in self._tables.values())
+    def size_bytes(self) -> int:
+        return sum(table.size_bytes for table in self._tables.values())
 
-    def longest(self, scope: Scope, text: str, boundary: re.Pattern[str] | None) -> Found | None:
-        """The longest remembered text that `text` begins with and after which a boundary follows."""
+    def longest_prefix(self, scope: CacheScope, text: str, split_pattern: re.Pattern[str] | None) -> CacheHit | None:
+        """Return the longest cached prefix of `text` that ends just before a match of `split_pattern`.
+
+        The pattern matches special tokens, from which the rest of the text can be tokenized on its own.
+        """
         table = self._tables.get(scope)
-        if table is None or boundary is None:
+        if table is None or split_pattern is None:
             return None
         self._tables.move_to_end(scope)
-        found: tuple[Entry, int] | None = None
-        searched = text[: table.max_text_length + _MAX_BOUNDARY_CHARACTERS]
-        for at, digest in islice(_digests(searched, boundary), _MAX_BOUNDARIES):
+        longest: tuple[CacheEntry, int] | None = None
+        searched = text[: table.max_text_length + _MAX_SPECIAL_TOKEN_CHARACTERS]
+        for length, digest in islice(_prefix_digests(searched, split_pattern), _MAX_SPLIT_POINTS):
             entry = table.entries.get(digest)
             if entry is not None:
-                found = (entry, at)
-        if found is None:
+                longest = (entry, length)
+        if longest is None:
             return None
-        self._touch(table, found[0])
-        return Found(found[0], found[1], found[0].ids())
+        self._touch(table, longest[0])
+        return CacheHit(longest[0], longest[1], longest[0].ids())
 
-    def remember(self, scope: Scope, text: str, ids: Sequence[int], parent: Entry | None) -> None:
-        """Notes that `text` is `ids`. `parent`: the entry their beginning was taken from, if any."""
-        table = self._tables.setdefault(scope, _Table())
+    def put(self, scope: CacheScope, text: str, ids: Sequence[int], parent: CacheEntry | None) -> None:
+        """Store the ids of `text`. `parent` is the entry that supplied the leading ids, if any."""
+        table = self._tables.setdefault(scope, _ScopeTable())
         self._tables.move_to_end(scope)
         while len(self._tables) > self._max_scopes:
             self._tables.popitem(last=False)
         digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=32).digest()
-        if digest in table.entries:  # the same answer again; entries that build on the first one stay true
+        if digest in table.entries:  # Keep the existing ids, because other entries may extend them.
             self._touch(table, table.entries[digest])
             return
         if parent is not None and table.entries.get(parent.digest) is not parent:
-            parent = None  # evicted meanwhile
-        known = len(parent.ids()) if parent is not None else 0
-        entry = Entry(digest, parent, array("I", ids[known:]))
-        if entry.bytes > self._limit:
+            parent = None  # The parent was evicted during generation.
+        parent_length = len(parent.ids()) if parent is not None else 0
+        entry = CacheEntry(digest, parent, array("I", ids[parent_length:]))
+        if entry.size_bytes > self._bytes_per_scope:
             return
         table.entries[digest] = entry
-        table.bytes += entry.bytes
+        table.size_bytes += entry.size_bytes
         table.max_text_length = max(table.max_text_length, len(text))
         self._touch(table, entry)
-        while table.bytes > self._limit:
+        while table.size_bytes > self._bytes_per_scope:
             _, evicted = table.entries.popitem(last=False)
-            table.bytes -= evicted.bytes
-        while self.bytes > max(_TOTAL_BYTES, self._limit):
+            table.size_bytes -= evicted.size_bytes
+        while self.size_bytes > max(_MAX_TOTAL_BYTES, self._bytes_per_scope):
             self._tables.popitem(last=False)
 
     @staticmethod
-    def _touch(table: _Table, entry: Entry) -> None:
-        at: Entry | None = entry
-        while at is not None:
-            table.entries.move_to_end(at.digest)
-            at = at.parent
+    def _touch(table: _ScopeTable, entry: CacheEntry) -> None:
+        """Mark the entry and then its ancestors as recently used, so that eviction removes leaves first."""
+        current: CacheEntry | None = entry
+        while current is not None:
+            table.entries.move_to_end(current.digest)
+            current = current.parent
 
 
-def _digests(text: str, boundary: re.Pattern[str]) -> Iterator[tuple[int, bytes]]:
-    """Each position before a boundary, with the digest of the text up to there. Reads the text once."""
-    running, done = hashlib.blake2b(digest_size=32), 0
-    for match in boundary.finditer(text):
-        running.update(text[done : match.start()].encode("utf-8", "surrogatepass"))
-        done = match.start()
-        yield done, running.copy().digest()
+def _prefix_digests(text: str, split_pattern: re.Pattern[str]) -> Iterator[tuple[int, bytes]]:
+    """Yield each split position with the digest of the text before it, hashing the text only once."""
+    hasher, position = hashlib.blake2b(digest_size=32), 0
+    for match in split_pattern.finditer(text):
+        hasher.update(text[position : match.start()].encode("utf-8", "surrogatepass"))
+        position = match.start()
+        yield position, hasher.copy().digest()

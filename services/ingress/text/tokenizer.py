@@ -1,14 +1,8 @@
-"""One served model as ingress sees it: text to token ids and back.
+"""Tokenize prompts with bounded memory and without blocking the event loop.
 
-A long text is encoded in a thread, where `tokenizers` runs without the interpreter lock, so that a large prompt does
-not delay the streams of others. The tokenizer needs over a hundred bytes per input byte, so a long text is encoded in
-pieces, and only until it exceeds the context. A piece ends at the end of a word, after a check that no token spans the
-cut. The next piece is encoded behind some overlap, whose ids are dropped: some tokenizers prepend a space to a text.
-
-A *boundary* is a special token at which a text may be cut so that its two parts, tokenized apart, give the ids of the
-whole. The library splits a text at special tokens before anything else looks at it, so this holds for each special
-token that is matched in the raw text (`normalized` false), takes no whitespace of its left neighbour (`lstrip`
-false), stands anywhere (`single_word` false), and that no other added token can swallow the beginning of.
+The `tokenizers` library needs over a hundred bytes per input byte, so a long text is encoded in pieces on a separate
+thread, and only until it exceeds the context. A piece ends at a word break that no token spans. Each piece is encoded
+after some overlapping text, whose ids are dropped, because some tokenizers prepend a space to their input.
 """
 
 from __future__ import annotations
@@ -27,8 +21,8 @@ from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateErr
 from services.ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from services.ingress.text.model_files import ModelFiles, ModelFilesError, read_model_files
 
-# Tokens that end a turn in chat formats whose models name only end-of-sequence in their configuration.
-_TURN_ENDS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>")
+# Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
+_TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>")
 _INLINE_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
 _MAX_PIECE_BYTES = 256 << 10
@@ -37,31 +31,42 @@ _OVERLAP_CHARACTERS = 256
 _WORD_END = re.compile(r'(?<=\S) |(?<=[^\W_])[\t\r\n,.;:"<+\u3001\u3002\uff0c]')
 
 
-class TextModel:
-    """Tokenizer, chat template and stop tokens of one served name."""
+class ModelTokenizer:
+    """The tokenizer, chat template and stop tokens of one served model.
+
+    Attributes:
+        token_bytes: The bytes of each token id, for detokenizing.
+        template: The chat template, if the model has one.
+        stop_ids: The ids that end a completion.
+        chat_stop_ids: The ids that end a chat turn.
+        split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
+    """
 
     def __init__(self, name: str, files: ModelFiles) -> None:
-        """Raises ModelFilesError."""
         self.name = name
         self.max_context = files.max_context
         self._tokenizer = files.tokenizer
         added = self._tokenizer.get_added_tokens_decoder()
         try:
-            self.bytes_of = TokenBytes(self._tokenizer)
+            self.token_bytes = TokenBytes(self._tokenizer)
             self.template = (
-                ChatTemplate(files.chat_template, files.named_tokens) if files.chat_template is not None else None
+                ChatTemplate(files.chat_template, files.special_tokens) if files.chat_template is not None else None
             )
         except (UnsupportedDecoderError, InvalidTemplateError) as error:
             raise ModelFilesError(f"model {name}: {error}") from error
-        ends = {i for i, token in added.items() if token.content in _TURN_ENDS and token.special}
+        turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
         self.stop_ids: tuple[int, ...] = tuple(sorted(files.eos_ids))
-        self.chat_stop_ids: tuple[int, ...] = tuple(sorted(files.eos_ids | ends))
-        self._prefix = self._prefix_ids(files)
-        self.boundary = _boundary_pattern(list(added.values()))
+        self.chat_stop_ids: tuple[int, ...] = tuple(sorted(files.eos_ids | turn_end_ids))
+        self._bos_ids = self._find_bos_ids(files)
+        self.split_pattern = _split_pattern(list(added.values()))
 
     @classmethod
-    def load(cls, name: str, folder: Path, template_file: Path | None = None) -> TextModel:
-        """Reads a model's folder (about a second for a vocabulary of 262,144). Raises ModelFilesError."""
+    def load(cls, name: str, folder: Path, template_file: Path | None = None) -> ModelTokenizer:
+        """Load a model's folder. This blocks for about a second with a vocabulary of 262,144 tokens.
+
+        Raises:
+            ModelFilesError: If the files, the decoder or the chat template are unusable.
+        """
         return cls(name, read_model_files(folder, template_file))
 
     @property
@@ -69,10 +74,10 @@ class TextModel:
         return self._tokenizer.get_vocab_size()
 
     async def encode(self, text: str, meter: PromptMeter | None = None) -> list[int]:
-        """Token ids of exactly this text: nothing is put before or behind it.
+        """Return the token ids of `text` without adding special tokens.
 
         Raises:
-            ApiError: If `meter` refuses more tokens, or the text cannot be cut into pieces (400).
+            ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
         """
         ids: list[int] = []
         start = 0
@@ -86,9 +91,9 @@ class TextModel:
         return ids
 
     async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> list[int]:
-        """Token ids of a raw prompt: what the model expects at the start (bos) is put there, but never twice."""
+        """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
         ids = await self.encode(text, meter)
-        return ids if ids[: len(self._prefix)] == self._prefix else self._prefix + ids
+        return ids if ids[: len(self._bos_ids)] == self._bos_ids else self._bos_ids + ids
 
     def _encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
         """Return the ids of the piece that begins at `start`, and the position of its end."""
@@ -116,31 +121,35 @@ class TextModel:
         return len(text)
 
     def _encode(self, text: str) -> list[int]:
-        # Of the encode methods only the batched ones run without the interpreter lock.
+        # Only the batch methods release the GIL.
         return list(self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)
 
-    def _prefix_ids(self, files: ModelFiles) -> list[int]:
-        """What the post-processor puts before a text; its bos token if the configuration alone asks for one."""
+    def _find_bos_ids(self, files: ModelFiles) -> list[int]:
+        """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""
         bare = self._tokenizer.encode("a", add_special_tokens=False).ids
-        whole = self._tokenizer.encode("a").ids
-        prefix = next((whole[:at] for at in range(len(whole)) if whole[at : at + len(bare)] == bare), [])
-        bos = self._tokenizer.token_to_id(files.named_tokens.get("bos_token", ""))
+        processed = self._tokenizer.encode("a").ids
+        prefix = next((processed[:i] for i in range(len(processed)) if processed[i : i + len(bare)] == bare), [])
+        bos = self._tokenizer.token_to_id(files.special_tokens.get("bos_token", ""))
         return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
 
 
-def _boundary_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
-    """Matches at the beginning of every boundary; None if there is none."""
+def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
+    """Return a pattern for the special tokens that are safe split points, or None if there are none.
+
+    The library splits a text at special tokens before any other step. Tokenizing the two sides separately therefore
+    gives the same ids, provided that matching the special token does not depend on the text before it.
+    """
     contents = {token.content for token in added}
-    # An added token that ends with the beginning of a special one, or holds it whole, could be matched in its place.
-    endings = {text[at:] for text in contents for at in range(1, len(text))}
-    inner = "\0".join(text[1:] for text in contents)
+    # An added token that contains a special token, or overlaps its start, could be matched in its place.
+    suffixes = {text[i:] for text in contents for i in range(1, len(text))}
+    interiors = "\0".join(text[1:] for text in contents)
     safe = [
         token.content
         for token in added
         if token.special
         and not (token.normalized or token.lstrip or token.single_word)
-        and token.content not in inner
-        and not any(token.content[:length] in endings for length in range(1, len(token.content) + 1))
+        and token.content not in interiors
+        and not any(token.content[:length] in suffixes for length in range(1, len(token.content) + 1))
     ]
     return re.compile(_trie_pattern(safe)) if safe else None
 

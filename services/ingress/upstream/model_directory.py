@@ -1,10 +1,7 @@
-"""Served names: those the catalog knows and this ingress has a tokenizer for.
-
-The catalog is asked every few seconds, with jitter, and at once for a name that is not known yet. While it is away the
-last answer stands: serving goes on from memory.
-"""
+"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer."""
 
 from __future__ import annotations
+from libs.counters import counter, gauge
 
 import asyncio
 import random
@@ -19,123 +16,132 @@ from libs.contracts.segue.v1.catalog_pb2_grpc import CatalogStub
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from services.ingress.errors import model_not_found
-from services.ingress.text.tokenizer import TextModel
+from services.ingress.text.tokenizer import ModelTokenizer
 
-_CALL_S = 2.0
-_ON_DEMAND_EVERY_S = 0.5
+_RPC_TIMEOUT_S = 2.0
+_MIN_ON_DEMAND_INTERVAL_S = 0.5
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class ServedModel:
-    """A name clients may ask for."""
+    """A model name that clients may request. It has one or more variants, each identified by a fingerprint."""
 
     name: str
-    text: TextModel
+    tokenizer: ModelTokenizer
     max_context: int
-    """Tokens, the largest of its variants'."""
+    """The longest context among the variants, in tokens."""
     vocab_size: int
     fingerprints: tuple[str, ...]
-    since: int
-    """Unix seconds when it was first seen here."""
+    first_seen_s: int
+    """The Unix time at which this ingress first saw the model."""
 
 
 @dataclass
 class DirectoryCounters:
-    """Exported as metrics."""
+    """Exported as `segue_ingress_models_*`."""
 
-    served: int = field(default=0, metadata={"help": "Names served now", "kind": "gauge"})
-    refreshes: int = field(default=0, metadata={"help": "Answers of the catalog"})
-    failures: int = field(default=0, metadata={"help": "Questions the catalog did not answer"})
+    served: int = gauge("Models that this ingress serves")
+    refreshes: int = counter("Successful ListModels calls to the catalog")
+    failures: int = counter("Failed ListModels calls to the catalog")
 
 
 class ModelDirectory:
-    """The served names as last heard."""
+    """A polled copy of the catalog's model list. The last copy stays in use while the catalog is unavailable."""
 
-    def __init__(self, catalog: grpc.aio.Channel, texts: Mapping[str, TextModel], refresh_s: float) -> None:
+    def __init__(self, catalog: grpc.aio.Channel, tokenizers: Mapping[str, ModelTokenizer], refresh_s: float) -> None:
         self.counters = DirectoryCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
-        self._texts = texts
+        self._tokenizers = tokenizers
         self._refresh_s = refresh_s
         self._models: dict[str, ServedModel] = {}
-        self._unserved: frozenset[str] = frozenset()
-        self._asking = asyncio.Lock()
-        self._asked = 0.0
+        self._without_tokenizer: frozenset[str] = frozenset()
+        self._on_demand_lock = asyncio.Lock()
+        self._last_refresh_at = 0.0
 
-    async def start(self, within_s: float, where: str) -> None:
-        """The first answer. Raises StartError."""
-        deadline = asyncio.get_running_loop().time() + within_s
+    async def load(self, timeout_s: float, catalog_address: str) -> None:
+        """Fetch the first model list.
+
+        Raises:
+            StartError: If the catalog stays unavailable for `timeout_s`.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_s
         while not await self._refresh():
             if asyncio.get_running_loop().time() > deadline:
                 raise StartError(
-                    f"the catalog at {where} does not answer",
+                    f"catalog unavailable at {catalog_address} after {timeout_s:g} s",
                     remedy="start the catalog first, or correct the setting `catalog`",
                 )
             await asyncio.sleep(random.uniform(0.1, 0.5))  # noqa: S311
 
     async def run(self) -> None:
-        """Keeps up with the catalog until cancelled."""
+        """Refresh the list periodically until cancelled."""
         while True:
             await asyncio.sleep(self._refresh_s * random.uniform(0.7, 1.3))  # noqa: S311
             await self._refresh()
 
-    def all(self) -> list[ServedModel]:
-        """By name."""
+    def list_models(self) -> list[ServedModel]:
+        """Return the served models, sorted by name."""
         return [self._models[name] for name in sorted(self._models)]
 
     async def find(self, name: str) -> ServedModel:
-        """Raises ApiError (404)."""
-        if name not in self._models and name in self._texts:
-            async with self._asking:
+        """Return a model. If it has a tokenizer but is not listed yet, refresh the list first.
+
+        Raises:
+            ApiError: 404 if the model is not served.
+        """
+        if name not in self._models and name in self._tokenizers:
+            async with self._on_demand_lock:
                 now = asyncio.get_running_loop().time()
-                if name not in self._models and now - self._asked > _ON_DEMAND_EVERY_S:
+                if name not in self._models and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
                     await self._refresh()
-        found = self._models.get(name)
-        if found is None:
+        model = self._models.get(name)
+        if model is None:
             raise model_not_found(
-                name, "has no tokenizer at this ingress" if name in self._unserved else "does not exist"
+                name, "has no tokenizer at this ingress" if name in self._without_tokenizer else "does not exist"
             )
-        return found
+        return model
 
     async def _refresh(self) -> bool:
+        """Fetch the model list and return whether the call succeeded."""
         try:
-            answer: ListModelsResponse = await self._stub.ListModels(ListModelsRequest(), timeout=_CALL_S)
+            response: ListModelsResponse = await self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             self.counters.failures += 1
-            log.debug("catalog does not answer", code=error.code().name, detail=error.details())
+            log.debug("catalog unavailable", code=error.code().name, detail=error.details())
             return False
         finally:
             # Counted from the call's end, or every request queued in `find` would wait out a timeout of its own.
-            self._asked = asyncio.get_running_loop().time()
+            self._last_refresh_at = asyncio.get_running_loop().time()
         self.counters.refreshes += 1
-        self._take(answer)
+        self._update(response)
         return True
 
-    def _take(self, answer: ListModelsResponse) -> None:
-        facts = {model.fingerprint: model for model in answer.models}
-        served, unserved = {}, set()
-        for name in answer.names:
-            variants = [facts[one] for one in name.fingerprints if one in facts]
+    def _update(self, response: ListModelsResponse) -> None:
+        by_fingerprint = {model.fingerprint: model for model in response.models}
+        served, without_tokenizer = {}, set()
+        for name in response.names:
+            variants = [by_fingerprint[fingerprint] for fingerprint in name.fingerprints if fingerprint in by_fingerprint]
             if not variants:
                 continue
-            text = self._texts.get(name.name)
-            if text is None:
-                unserved.add(name.name)
+            tokenizer = self._tokenizers.get(name.name)
+            if tokenizer is None:
+                without_tokenizer.add(name.name)
             else:
-                served[name.name] = self._served(name.name, text, variants)
-        for missing in unserved - self._unserved:
+                served[name.name] = self._served_model(name.name, tokenizer, variants)
+        for missing in without_tokenizer - self._without_tokenizer:
             log.warning("a served model has no tokenizer here: add it to the setting `models`", model=missing)
-        self._models, self._unserved = served, frozenset(unserved)
+        self._models, self._without_tokenizer = served, frozenset(without_tokenizer)
         self.counters.served = len(served)
 
-    def _served(self, name: str, text: TextModel, variants: list[Model]) -> ServedModel:
-        known = self._models.get(name)
+    def _served_model(self, name: str, tokenizer: ModelTokenizer, variants: list[Model]) -> ServedModel:
+        previous = self._models.get(name)
         return ServedModel(
             name=name,
-            text=text,
+            tokenizer=tokenizer,
             max_context=max(model.max_context for model in variants),
-            vocab_size=max(model.vocab_size for model in variants) or text.vocab_size,
+            vocab_size=max(model.vocab_size for model in variants) or tokenizer.vocab_size,
             fingerprints=tuple(model.fingerprint for model in variants),
-            since=known.since if known is not None else int(time.time()),
+            first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
         )

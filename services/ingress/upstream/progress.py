@@ -1,10 +1,4 @@
-"""What one request has been given so far, over any number of routers. Pure: no I/O, no clock.
-
-A router may be lost at any moment. The request then goes to another one with what was delivered as the end of its
-tokens (`GenerateRequest.delivered`), the variant that produced it, what is left of its budget, and `output_start`
-unchanged, so that draws, penalties and indices go on as if nothing had happened. Deliveries are fenced by index: only
-the next token is taken.
-"""
+"""Track the tokens that a request has received, so that it can resume on another router. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -15,80 +9,82 @@ from libs.contracts.segue.v1.router_pb2 import AttemptReport, GenerateRequest, T
 
 
 class DeliveryGapError(Exception):
-    """A router left out tokens: its stream cannot be trusted any more."""
+    """A router skipped token indices, so the rest of its stream cannot be used."""
 
 
 class Progress:
-    """One request. `delivered` are the tokens taken, in order.
+    """The state of one request across router failovers.
 
-    `attempts` are the attempts that delivered them, numbered across all routers.
+    Attributes:
+        request: The original request, which is never modified.
+        delivered: The generated tokens received so far.
+        attempts: The runs on workers that delivered them, numbered across all routers.
+        usage: The latest usage from the router that delivered the first token.
+        duplicate_tokens: The number of tokens dropped because they had already been received.
     """
 
     def __init__(self, request: GenerationRequest) -> None:
-        """`request` as first submitted: output_start = len(tokens)."""
-        self._request = request
+        self.request = request
         self.delivered: list[int] = []
         self.attempts: list[AttemptReport] = []
+        self.usage: Usage | None = None
+        self.duplicate_tokens = 0
         self._attempts_at_lost_routers = 0
-        self._usage: Usage | None = None
-        self._settled = False
+        self._usage_is_final = False
         self._fingerprint = ""
-        self._duplicates = 0
 
     @property
-    def usage(self) -> Usage | None:
-        """Of the first router that delivered (there the prompt was read); before any token, the latest known."""
-        return self._usage
-
-    @property
-    def duplicates(self) -> int:
-        """Tokens that came a second time and were dropped."""
-        return self._duplicates
+    def finish_reason(self) -> FinishReason | None:
+        """The finish reason that the delivered tokens imply, or None if more tokens are expected."""
+        if self.delivered and self.delivered[-1] in self.request.stop_token_ids:
+            return FinishReason.FINISH_REASON_STOP
+        if len(self.delivered) >= self.request.max_new_tokens:
+            return FinishReason.FINISH_REASON_LENGTH
+        return None
 
     def submission(self, remaining_ms: int) -> GenerateRequest:
-        """What to send to the next router."""
+        """Build the message that starts or resumes the request on a router.
+
+        Delivered tokens are appended to the input. `output_start` stays the same, so sampling, penalties and token
+        indices continue unchanged. The fingerprint pins the request to the model variant that started it.
+        """
         request = GenerationRequest()
-        request.CopyFrom(self._request)
+        request.CopyFrom(self.request)
         request.tokens.extend(self.delivered)
         request.max_new_tokens -= len(self.delivered)
-        request.deadline_ms = max(1, remaining_ms)
+        request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
         return GenerateRequest(request=request, delivered=len(self.delivered), fingerprint=self._fingerprint)
 
-    def take(self, delivery: TokensDelivery) -> Sequence[int]:
-        """The tokens of a delivery that are new. Raises DeliveryGapError."""
-        known = len(self.delivered) - delivery.index
-        if known < 0:
-            raise DeliveryGapError(f"token {len(self.delivered)} was expected and {delivery.index} came")
-        new = list(delivery.tokens)[known:]
-        self._duplicates += len(delivery.tokens) - len(new)
-        if not self._settled and delivery.HasField("usage"):
-            self._usage = delivery.usage
-        self.delivered += new
-        if new:
+    def add_delivery(self, delivery: TokensDelivery) -> Sequence[int]:
+        """Record a batch of tokens and return those that were not received before.
+
+        Raises:
+            DeliveryGapError: If the batch starts after the next expected index.
+        """
+        overlap = len(self.delivered) - delivery.index
+        if overlap < 0:
+            raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {delivery.index}")
+        new_tokens = list(delivery.tokens)[overlap:]
+        self.duplicate_tokens += len(delivery.tokens) - len(new_tokens)
+        if delivery.HasField("usage"):
+            self.update_usage(delivery.usage)
+        self.delivered += new_tokens
+        if new_tokens:
             self._fingerprint = delivery.fingerprint
             for report in delivery.started:
                 renumbered = AttemptReport()
                 renumbered.CopyFrom(report)
                 renumbered.attempt += self._attempts_at_lost_routers
                 self.attempts.append(renumbered)
-        return new
+        return new_tokens
 
-    def note_usage(self, usage: Usage) -> None:
-        """Usage of a terminal delivery."""
-        if not self._settled:
-            self._usage = usage
+    def update_usage(self, usage: Usage) -> None:
+        """Record a router's usage, unless it describes a resumed input rather than the client's prompt."""
+        if not self._usage_is_final:
+            self.usage = usage
 
     def router_lost(self) -> None:
-        """From here on usage of another router is that of a resumed prompt, which is not what the client asked."""
-        self._settled = bool(self.delivered)
+        """Prepare for deliveries from the next router, which numbers its attempts from 1 again."""
+        self._usage_is_final = bool(self.delivered)
         if self.attempts:
             self._attempts_at_lost_routers = self.attempts[-1].attempt
-
-    @property
-    def ended(self) -> FinishReason | None:
-        """How the generation ended, if the tokens alone say so: a router lost after the last one changes nothing."""
-        if self.delivered and self.delivered[-1] in self._request.stop_token_ids:
-            return FinishReason.FINISH_REASON_STOP
-        if len(self.delivered) >= self._request.max_new_tokens:
-            return FinishReason.FINISH_REASON_LENGTH
-        return None

@@ -1,13 +1,7 @@
-"""One generation, seen through to its end over any number of routers.
+"""Run a generation request on a router, and fail over to another router without breaking the token stream.
 
-The request is opened as a route on a router's tunnel. If the route or the tunnel is lost, before or after tokens, it
-goes to another router (or to the same one, reconnected) with what was delivered; the caller sees one unbroken
-sequence of tokens. Tries and waits are bounded. Cancelling the call, for a client that has gone, sends a
-CancelRequest and closes the route at once: nothing is left behind here, and the router and its worker stop at their
-next boundary.
-
-A router without room refuses a new request. A stream that has begun asks the routers in turn until its deadline: when
-one is lost, all its streams come to the others at once.
+Each request is one route (a logical stream) on a multiplexed tunnel to a router. If the route or tunnel breaks, the
+request is resubmitted together with the tokens received so far.
 """
 
 from __future__ import annotations
@@ -15,12 +9,15 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 
+import grpc
 from google.protobuf.message import DecodeError
 
-from libs.contracts.segue.v1.common_pb2 import FinishReason, GenerationRequest, Usage
-from libs.contracts.segue.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, Delivery
+from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Usage
+from libs.contracts.segue.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
+from libs.counters import counter, gauge
 from libs.service.logs import get_logger
 from libs.tunnel import (
     ChannelFullError,
@@ -32,186 +29,197 @@ from libs.tunnel import (
     Tunnel,
     TunnelClosedError,
 )
-from services.ingress.errors import (
-    ApiError,
-    bad_request,
-    deadline_exceeded,
-    from_router,
-    overloaded,
-    slow_client,
-    unavailable,
-)
+from services.ingress import errors
 from services.ingress.upstream.progress import DeliveryGapError, Progress
-from services.ingress.upstream.router_tunnels import NoRouterError, RouterLinks
+from services.ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
-Take = Callable[[Sequence[int]], Awaitable[bool]]
-"""Given new tokens in order; answers whether it wants more."""
+TokenCallback = Callable[[Sequence[int]], Awaitable[bool]]
+"""Receives new tokens in order. Returning False stops the generation."""
 
-# The router is told the deadline too; its own word, with usage, comes first.
+# The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
-_ROOM_S = (0.05, 0.45)  # between two submissions that find no room: drawn, so that streams do not ask in step
+_FULL_RETRY_RANGE_S = (0.05, 0.45)
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Outcome:
-    """A generation that has ended regularly."""
+class GenerationResult:
+    """How a successful generation was served."""
 
-    finish_reason: FinishReason
-    """UNSPECIFIED if the caller wanted no more."""
     usage: Usage | None
     attempts: Sequence[AttemptReport]
-    """The attempts that delivered tokens, in order, across all routers."""
-    routers: int
-    """How many routers it was submitted to."""
+    """The runs on workers that delivered tokens, in order, across all routers."""
+    routers_used: int
+    """One plus the number of failovers."""
 
 
 @dataclass
-class UpstreamCounters:
-    """Exported as metrics."""
+class RouterClientCounters:
+    """Exported as `segue_ingress_upstream_*`."""
 
-    submissions: int = field(default=0, metadata={"help": "Requests submitted to a router, resubmissions included"})
-    resubmissions: int = field(default=0, metadata={"help": "Requests submitted again after the loss of a router"})
-    cancels: int = field(default=0, metadata={"help": "Requests cancelled at a router"})
-    duplicate_tokens: int = field(default=0, metadata={"help": "Tokens delivered a second time, dropped"})
-    slow_clients: int = field(default=0, metadata={"help": "Routes dropped because their client read too slowly"})
-    active: int = field(default=0, metadata={"help": "Generations under way", "kind": "gauge"})
+    submissions: int = counter("Requests submitted to a router, including resubmissions")
+    resubmissions: int = counter("Requests resubmitted after the loss of a router")
+    cancels: int = counter("Cancellations sent to a router")
+    duplicate_tokens: int = counter("Tokens dropped because they had already been delivered")
+    slow_clients: int = counter("Streams dropped because the client read too slowly")
+    active: int = gauge("Generations in progress")
 
 
 class _RouterLostError(Exception):
-    """The route ended without a terminal delivery."""
+    """The route ended before the request did, or the router violated the protocol."""
 
 
-class _NoRoomError(Exception):
-    """The router, or the tunnel to it, did not take the request."""
+class _RouterFullError(Exception):
+    """The router or its tunnel has no capacity for another request."""
 
 
-class Upstream:
-    """Runs generations over the links."""
+class RouterClient:
+    """Submit generation requests to the connected routers.
 
-    def __init__(self, links: RouterLinks, *, router_wait_s: float, max_router_losses: int) -> None:
-        self.counters = UpstreamCounters()
-        self._links = links
-        self._wait_s = router_wait_s
-        self._losses = max_router_losses
+    Args:
+        tunnels: The connections to the routers.
+        router_wait_s: Maximum wait for a connection when no router is connected.
+        max_router_losses: Maximum number of failovers per request.
+    """
 
-    async def run(self, request: GenerationRequest, take: Take) -> Outcome:
-        """Raises ApiError, or whatever `take` raises."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + request.deadline_ms / 1_000
+    def __init__(self, tunnels: RouterTunnels, *, router_wait_s: float, max_router_losses: int) -> None:
+        self.counters = RouterClientCounters()
+        self._tunnels = tunnels
+        self._router_wait_s = router_wait_s
+        self._max_router_losses = max_router_losses
+
+    async def generate(self, request: GenerationRequest, on_tokens: TokenCallback) -> GenerationResult:
+        """Run `request` and pass each token to `on_tokens` exactly once.
+
+        Cancelling this coroutine cancels the request at the router and its worker.
+
+        Raises:
+            ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
+        """
+        deadline = asyncio.get_running_loop().time() + request.deadline_ms / 1_000
         progress = Progress(request)
         self.counters.active += 1
         try:
-            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as limit:
-                return await self._over_routers(request, progress, take, deadline)
+            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
+                routers_used = await self._run_with_failover(progress, on_tokens, deadline)
         except TimeoutError:
-            if limit.expired():
-                raise deadline_exceeded(request.deadline_ms / 1_000) from None
+            if timeout.expired():
+                raise errors.deadline_exceeded(request.deadline_ms / 1_000) from None
             raise
         finally:
             self.counters.active -= 1
-            self.counters.duplicate_tokens += progress.duplicates
+            self.counters.duplicate_tokens += progress.duplicate_tokens
+        return GenerationResult(progress.usage, progress.attempts, routers_used)
 
-    async def _over_routers(
-        self, request: GenerationRequest, progress: Progress, take: Take, deadline: float
-    ) -> Outcome:
-        lost: Tunnel | None = None
-        tries = 0
-        while True:
-            ended = progress.ended
-            if ended is not None:
-                return Outcome(ended, progress.usage, progress.attempts, tries)
-            if tries > self._losses:
-                raise unavailable(f"The request lost its router {tries} times; it may be tried again.")
+    async def _run_with_failover(self, progress: Progress, on_tokens: TokenCallback, deadline: float) -> int:
+        """Submit the request until it finishes, and return the number of routers used."""
+        tunnel: Tunnel | None = None
+        losses = 0
+        while progress.finish_reason is None:
+            if losses > self._max_router_losses:
+                raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
-                tunnel = await self._links.pick(self._wait_s, lost)
+                tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel)
             except NoRouterError as error:
-                raise unavailable(f"No router is connected: {error}.") from None
-            tries += 1
+                raise errors.unavailable(f"No router is connected: {error}.") from None
             self.counters.submissions += 1
-            self.counters.resubmissions += tries > 1
+            if losses:
+                self.counters.resubmissions += 1
             try:
-                remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
-                route = await self._open(tunnel, progress, remaining_ms)
-                return await self._follow(route, request, progress, take, tries)
+                route = await self._submit(tunnel, progress, deadline)
+                await self._receive_deliveries(route, progress, on_tokens)
+                return losses + 1
             except (_RouterLostError, TunnelClosedError) as error:
                 log.warning(
                     "request lost its router",
-                    request_id=request.request_id,
+                    request_id=progress.request.request_id,
                     delivered=len(progress.delivered),
                     reason=str(error),
                 )
                 progress.router_lost()
-                lost = tunnel
-            except _NoRoomError as error:
+                losses += 1
+            except _RouterFullError as error:
                 if not progress.delivered:
-                    raise overloaded(str(error), 1.0) from None
-                lost, tries = tunnel, tries - 1  # a refusal is no loss
-                await asyncio.sleep(random.uniform(*_ROOM_S))  # noqa: S311 - spread, not a secret
+                    raise errors.overloaded(str(error), 1.0) from None
+                # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
+                await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
+        return losses  # The last router was lost after it delivered the final token.
 
-    async def _open(self, tunnel: Tunnel, progress: Progress, remaining_ms: int) -> Route:
-        submission = AttachMessage(submit=progress.submission(remaining_ms))
+    async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float) -> Route:
+        remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
+        message = AttachMessage(submit=progress.submission(remaining_ms))
         try:
-            return await tunnel.open(submission.SerializeToString())
+            return await tunnel.open(message.SerializeToString())
         except PayloadTooLargeError as error:
-            raise bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
+            raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
         except (ChannelFullError, TooManyRoutesError) as error:
-            raise _NoRoomError(f"The router's tunnel is full: {error}.") from None
+            raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
 
-    async def _follow(
-        self, route: Route, request: GenerationRequest, progress: Progress, take: Take, tries: int
-    ) -> Outcome:
-        finished = False
-        before = len(progress.delivered)
+    async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> None:
+        """Read the route until the request ends or `on_tokens` stops it, then close the route."""
+        ended_at_router = False
+        delivered_before = len(progress.delivered)
         try:
             while True:
-                delivery = _read(await route.receive())
-                event = delivery.WhichOneof("event")
-                if event == "tokens":
-                    new = progress.take(delivery.tokens)
-                    if new and not await take(new):
-                        return Outcome(FinishReason.FINISH_REASON_UNSPECIFIED, progress.usage, progress.attempts, tries)
-                elif event == "completed":
-                    finished = True
-                    progress.note_usage(delivery.completed.usage)
-                    return Outcome(delivery.completed.finish_reason, progress.usage, progress.attempts, tries)
-                elif event == "error":
-                    finished = True
-                    told = delivery.error
-                    raise from_router(told.code, told.message, told.retry_after_ms, request.request_id, request.model)
-                elif event == "cancelled":
-                    finished = True
-                    raise ApiError(
-                        503, "The request was cancelled by an operator.", "service_unavailable_error", code="cancelled"
-                    )
+                delivery = AttachMessage.FromString(await route.receive()).delivery
+                match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
+                    case "tokens":
+                        new_tokens = progress.add_delivery(delivery.tokens)
+                        if new_tokens and not await on_tokens(new_tokens):
+                            return
+                    case "completed":
+                        ended_at_router = True
+                        progress.update_usage(delivery.completed.usage)
+                        return
+                    case "error":
+                        ended_at_router = True
+                        raise _to_api_error(delivery.error, progress.request)
+                    case "cancelled":
+                        ended_at_router = True
+                        raise errors.cancelled_by_operator()
         except RouteClosedError as error:
-            finished = True
-            raise self._end_of(error, len(progress.delivered) > before) from None
+            ended_at_router = True
+            raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
-            if not finished:
-                self._cancel(route, request.request_id)
-            route.close(CloseReason.DONE if finished else CloseReason.CANCELLED)
+            if not ended_at_router:
+                self._send_cancel(route, progress.request.request_id)
+            route.close(CloseReason.DONE if ended_at_router else CloseReason.CANCELLED)
 
-    def _end_of(self, error: RouteClosedError, began: bool) -> Exception:
+    def _classify_close(self, error: RouteClosedError, *, received_tokens: bool) -> Exception:
         if error.closed.reason is not CloseReason.RESOURCE_EXHAUSTED:
             return _RouterLostError(str(error))
-        if not began and error.closed.by_peer:
-            return _NoRoomError("The router has no room for another request.")
+        if not received_tokens and error.closed.by_peer:
+            return _RouterFullError("The router has no room for another request.")
+        # The route's buffer overflowed because the HTTP client did not keep up.
         self.counters.slow_clients += 1
-        return slow_client()
+        return errors.slow_client()
 
-    def _cancel(self, route: Route, request_id: str) -> None:
+    def _send_cancel(self, route: Route, request_id: str) -> None:
         self.counters.cancels += 1
         message = AttachMessage(cancel=CancelRequest(request_id=request_id))
-        try:
+        with suppress(RouteClosedError, ChannelFullError):  # Closing the route also cancels the request.
             route.try_send(message.SerializeToString())
-        except (RouteClosedError, ChannelFullError):
-            return  # the close of the route says it too
 
 
-def _read(payload: bytes) -> Delivery:
-    """An unset delivery for a message type this version does not know. Raises DecodeError."""
-    return AttachMessage.FromString(payload).delivery
+def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:
+    """Map a router's gRPC status code to an HTTP error."""
+    retry_after_s = error.retry_after_ms / 1_000 or 1.0
+    match _STATUS_CODES.get(error.code):
+        case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.FAILED_PRECONDITION:
+            return errors.bad_request(error.message)
+        case grpc.StatusCode.OUT_OF_RANGE:
+            return errors.bad_request(error.message, code="context_length_exceeded")
+        case grpc.StatusCode.NOT_FOUND:
+            return errors.model_not_found(request.model, "is not served now")
+        case grpc.StatusCode.RESOURCE_EXHAUSTED:
+            return errors.overloaded(error.message, retry_after_s)
+        case grpc.StatusCode.UNAVAILABLE:
+            return errors.unavailable(error.message, retry_after_s)
+        case grpc.StatusCode.DEADLINE_EXCEEDED:
+            return errors.ApiError(504, error.message, "timeout_error", code="deadline_exceeded")
+        case _:
+            return errors.internal_error(request.request_id, error.message)
