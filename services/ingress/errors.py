@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-import grpc
-
 
 def abbreviate(text: str, max_characters: int = 200) -> str:
     """Cut the middle out of a long text, so that an error never echoes a huge value."""

@@ -1,11 +1,12 @@
 """Prometheus metrics of the ingress's HTTP requests."""
 
 from __future__ import annotations
-from libs.counters import counter, gauge
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
+
+from libs.counters import counter, gauge
 
 _TTFT_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _INTER_TOKEN_BUCKETS = (0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.2, 0.5, 1, 5)
@@ -37,7 +38,10 @@ class RequestMetrics:
             "segue_ingress_requests", "Requests by endpoint and status", ["endpoint", "code"], registry=registry
         )
         self.ttft = Histogram(
-            "segue_ingress_ttft_seconds", "Time from submission to a router until the first token", buckets=_TTFT_BUCKETS, registry=registry
+            "segue_ingress_ttft_seconds",
+            "Time from submission to a router until the first token",
+            buckets=_TTFT_BUCKETS,
+            registry=registry,
         )
         self.inter_token = Histogram(
             "segue_ingress_inter_token_seconds",

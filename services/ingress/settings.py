@@ -1,4 +1,4 @@
-"""Settings of the ingress; see libs.service.settings for where they may be given."""
+"""Ingress configuration. `libs.service.settings` loads it from flags, the environment and a TOML file."""
 
 from __future__ import annotations
 
@@ -8,10 +8,14 @@ from typing import Annotated, ClassVar
 from pydantic import AfterValidator, ByteSize, Field, SecretStr
 
 from libs.continuation.tenancy import SECRET_BYTES
-from libs.service.settings import Address, ServiceSettings
+from libs.service.settings import Address, Group, ServiceSettings
+
+LIMITS = Group("Request limits")
+TOKEN_CACHE = Group("Token cache (keeps a chat's token ids stable across turns)")
+UPSTREAM = Group("Router and catalog connections")
 
 
-def _check_pair(value: str) -> str:
+def _check_named_path(value: str) -> str:
     name, separator, path = value.partition("=")
     if not (separator and name and path):
         raise ValueError("expected NAME=PATH, such as smollm2=/models/smollm2")
@@ -30,12 +34,12 @@ def _check_secret(value: SecretStr) -> SecretStr:
     return value
 
 
-Pair = Annotated[str, AfterValidator(_check_pair)]
-"""NAME=PATH."""
+NamedPath = Annotated[str, AfterValidator(_check_named_path)]
+"""A string of the form NAME=PATH."""
 
 
-def pairs(values: tuple[str, ...]) -> dict[str, Path]:
-    """NAME=PATH settings as a mapping; a later one of the same name wins."""
+def paths_by_name(values: tuple[str, ...]) -> dict[str, Path]:
+    """Convert NAME=PATH values to a mapping. The last value for a name wins."""
     return {name: Path(path) for name, _, path in (value.partition("=") for value in values)}
 
 
@@ -45,59 +49,69 @@ class IngressSettings(ServiceSettings):
     service: ClassVar[str] = "ingress"
     SHARED: ClassVar[frozenset[str]] = ServiceSettings.SHARED | {"tenant_secret"}
 
-    listen: Address = Field("127.0.0.1:8000", description="Address of the HTTP API; port 0 takes any free one")
+    listen: Address = Field("127.0.0.1:8000", description="Address of the HTTP API; port 0 picks a free port")
     routers: tuple[Address, ...] = Field(
-        min_length=1, description="Routers as HOST:PORT; every address of every name gets a tunnel of its own"
+        min_length=1, description="Routers as HOST:PORT; the ingress connects to every address of each host"
     )
-    catalog: Address = Field(description="Catalog as HOST:PORT")
-    models: tuple[Pair, ...] = Field(
-        min_length=1,
-        description="Served names and the folders of their tokenizer.json and config files, as NAME=FOLDER",
+    catalog: Address = Field(description="Address of the catalog")
+    models: tuple[NamedPath, ...] = Field(
+        min_length=1, description="Models to serve as NAME=FOLDER; each folder must contain tokenizer.json"
     )
-    chat_template: tuple[Pair, ...] = Field(
-        (), description="Chat templates that override the models' own, as NAME=FILE (Jinja)"
+    chat_template: tuple[NamedPath, ...] = Field(
+        (), description="Jinja chat templates that override the models' own, as NAME=FILE"
     )
     tenant_secret: Annotated[SecretStr, AfterValidator(_check_secret)] = Field(
-        description="The cluster's secret behind all tenants' salts, 64 hex digits; another one loses every cache"
+        description="64 hex digits from which tenant cache salts are derived; changing it invalidates all KV cache"
     )
     keys_file: Path | None = Field(
-        None, description="TOML or JSON file of sha256:KEY_DIGEST = tenant id; unset: one tenant, `default`"
+        None,
+        description="TOML or JSON file that maps sha256:KEY_DIGEST to a tenant id; if unset, no API key is required",
     )
-    request_deadline_s: float = Field(600.0, gt=0, le=86_400, description="Longest time a request may take, in seconds")
-    default_max_tokens: int = Field(
-        1_024, ge=1, description="Budget of a chat that names none, in tokens (less where the context is shorter)"
+
+    request_deadline_s: Annotated[float, LIMITS] = Field(
+        600.0, gt=0, le=86_400, description="Maximum duration of a request, in seconds"
     )
-    max_requests: int = Field(1_024, ge=1, description="Requests served at once; more are answered 429")
-    max_body_bytes: ByteSize = Field(ByteSize(8 << 20), ge=1_024, description="Largest request body, in bytes")
-    request_memory_bytes: ByteSize = Field(
+    default_max_tokens: Annotated[int, LIMITS] = Field(
+        1_024, ge=1, description="Output token limit of a chat request that does not set max_tokens"
+    )
+    max_requests: Annotated[int, LIMITS] = Field(
+        1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"
+    )
+    max_body_bytes: Annotated[ByteSize, LIMITS] = Field(
+        ByteSize(8 << 20), ge=1_024, description="Maximum size of a request body"
+    )
+    request_memory_bytes: Annotated[ByteSize, LIMITS] = Field(
         ByteSize(192 << 20),
         ge=1 << 20,
-        description="Memory for the bodies and prompts of all requests in flight, in bytes; more are answered 429",
+        description="Memory for the bodies and prompts of all requests in flight; further requests get 429",
     )
-    client_stall_timeout_s: float = Field(
-        30.0,
-        gt=0,
-        le=3_600,
-        description="Seconds a client may take no byte of its stream before its request is given up",
+    client_stall_timeout_s: Annotated[float, LIMITS] = Field(
+        30.0, gt=0, le=3_600, description="Cancel a request whose client reads nothing for this many seconds"
     )
-    token_cache_bytes: ByteSize = Field(
-        ByteSize(8 << 20), ge=0, description="Turn memo of each tenant and model, in bytes (4 a token); 0: none"
+
+    token_cache_bytes: Annotated[ByteSize, TOKEN_CACHE] = Field(
+        ByteSize(8 << 20), ge=0, description="Capacity per tenant and model, at 4 bytes per token; 0 disables it"
     )
-    token_cache_max_tenants: int = Field(
-        256, ge=1, description="Tenant-model pairs with a turn memo; the least recently used goes first"
+    token_cache_max_tenants: Annotated[int, TOKEN_CACHE] = Field(
+        256, ge=1, description="Maximum cached (tenant, model) pairs; the least recently used pair is evicted"
     )
-    models_refresh_s: float = Field(
-        3.0, gt=0, le=300, description="Seconds between two looks at the catalog's served names"
+
+    models_refresh_s: Annotated[float, UPSTREAM] = Field(
+        3.0, gt=0, le=300, description="Seconds between polls of the catalog's model list"
     )
-    catalog_wait_s: float = Field(
-        60.0, gt=0, description="Seconds the catalog may stay away at the start before that is an error"
+    catalog_wait_s: Annotated[float, UPSTREAM] = Field(
+        60.0, gt=0, description="Seconds to wait for the catalog at startup before exiting with an error"
     )
-    dns_refresh_s: float = Field(5.0, gt=0, le=3_600, description="Seconds between two look-ups of the routers' names")
-    router_wait_s: float = Field(
-        5.0, gt=0, le=600, description="Seconds a request waits for a router when none is connected"
+    dns_refresh_s: Annotated[float, UPSTREAM] = Field(
+        5.0, gt=0, le=3_600, description="Seconds between DNS lookups of the router hostnames"
     )
-    max_router_losses: int = Field(5, ge=0, le=100, description="Routers a request may lose before it fails")
+    router_wait_s: Annotated[float, UPSTREAM] = Field(
+        5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"
+    )
+    max_router_losses: Annotated[int, UPSTREAM] = Field(
+        5, ge=0, le=100, description="Maximum number of times that a request fails over to another router"
+    )
 
     @property
-    def secret(self) -> bytes:
+    def tenant_secret_bytes(self) -> bytes:
         return bytes.fromhex(self.tenant_secret.get_secret_value())

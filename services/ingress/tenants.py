@@ -66,7 +66,9 @@ class Tenants:
         tenant = self._by_key_digest.get(_digest(key.strip())) if scheme.lower() == "bearer" and key.strip() else None
         if tenant is None:
             problem = "is not known" if authorization else "is missing"
-            raise ApiError(401, f"The API key {problem}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
+            raise ApiError(
+                401, f"The API key {problem}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key"
+            )
         return tenant
 
 

@@ -25,6 +25,7 @@ _START_TIMEOUT_S = 10.0
 
 class _Server(uvicorn.Server):
     """A uvicorn server that reports when it has started and installs no signal handlers."""
+
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
         self.accepting = asyncio.Event()

@@ -12,9 +12,8 @@ To add a field:
 
 from __future__ import annotations
 
-import codecs
 from itertools import islice
-from typing import Annotated, Any, Literal, Self, TypeVar
+from typing import Annotated, Literal, Self
 
 from pydantic import (
     BaseModel,
@@ -24,13 +23,8 @@ from pydantic import (
     StrictFloat,
     StrictInt,
     StrictStr,
-    ValidationError,
     model_validator,
 )
-from pydantic_core import from_json
-
-from services.ingress.errors import ApiError, abbreviate, bad_request
-
 
 Number = Annotated[StrictFloat | StrictInt, Field(allow_inf_nan=False)]
 TokenId = Annotated[StrictInt, Field(ge=0, le=0xFFFF_FFFF)]
@@ -43,6 +37,7 @@ _NON_EMPTY = Field(min_length=1, fail_fast=True)
 
 class _Body(BaseModel):
     """An immutable JSON object that rejects unknown keys."""
+
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     @model_validator(mode="before")
@@ -84,8 +79,6 @@ class Message(_Body):
         return self.content if isinstance(self.content, str) else "\n".join(part.text for part in self.content)
 
 
-
-
 class GenerationBody(_Body):
     """The fields common to chats and completions."""
 
@@ -120,6 +113,7 @@ class GenerationBody(_Body):
 
 class ChatBody(GenerationBody):
     """The body of POST /v1/chat/completions."""
+
     messages: Annotated[list[Message], _NON_EMPTY]
     max_completion_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
 
@@ -132,6 +126,7 @@ class ChatBody(GenerationBody):
 
 class CompletionBody(GenerationBody):
     """The body of POST /v1/completions."""
+
     prompt: (
         StrictStr
         | Annotated[list[TokenId], _NON_EMPTY]
@@ -151,6 +146,7 @@ class CompletionBody(GenerationBody):
 
 class TokenizeBody(_Body):
     """The body of POST /tokenize."""
+
     model: Annotated[StrictStr, Field(min_length=1)]
     prompt: StrictStr | None = None
     messages: Annotated[list[Message], _NON_EMPTY] | None = None
@@ -160,5 +156,3 @@ class TokenizeBody(_Body):
         if (self.prompt is None) == (self.messages is None):
             raise ValueError("prompt: give either prompt or messages")
         return self
-
-

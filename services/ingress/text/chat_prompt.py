@@ -39,7 +39,11 @@ class ChatPrompt:
 
 
 async def build_chat_prompt(
-    tokenizer: ModelTokenizer, cache: TokenCache, scope: CacheScope, messages: Sequence[TemplateMessage], meter: PromptMeter | None = None
+    tokenizer: ModelTokenizer,
+    cache: TokenCache,
+    scope: CacheScope,
+    messages: Sequence[TemplateMessage],
+    meter: PromptMeter | None = None,
 ) -> ChatPrompt:
     """Render the conversation and tokenize the part that follows its longest cached prefix.
 
@@ -63,7 +67,12 @@ async def build_chat_prompt(
 
 
 def cache_turn(
-    tokenizer: ModelTokenizer, cache: TokenCache, scope: CacheScope, prompt: ChatPrompt, reply: str, generated: Sequence[int]
+    tokenizer: ModelTokenizer,
+    cache: TokenCache,
+    scope: CacheScope,
+    prompt: ChatPrompt,
+    reply: str,
+    generated: Sequence[int],
 ) -> bool:
     """Cache the ids of a prompt and its reply, and return whether they were cacheable.
 
@@ -83,7 +92,7 @@ def cache_turn(
     token_count, text = _match_rendered_reply(tokenizer, generated, rendered[len(prompt.text) :])
     if token_count is None:
         return False
-    cache.put(scope, prompt.text + text, [*prompt.ids, *generated[:token_count]], prompt.entry)
+    cache.put(scope, prompt.text + text, [*prompt.ids, *generated[:token_count]], prompt.cache_entry)
     return True
 
 

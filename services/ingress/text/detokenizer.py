@@ -15,7 +15,6 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections.abc import Sequence
 
 from tokenizers import Tokenizer
 
@@ -85,8 +84,6 @@ class Detokenizer:
     def finish(self) -> str:
         """End the stream. Return U+FFFD if a character is incomplete, and otherwise an empty string."""
         return self._decoder.decode(b"", final=True)
-
-
 
 
 def _decoder_kinds(tokenizer: Tokenizer) -> set[str]:

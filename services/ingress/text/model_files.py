@@ -51,7 +51,9 @@ def read_model_files(folder: Path, template_file: Path | None = None) -> ModelFi
     config = _read_json(folder / "config.json")
     generation_config = _read_json(folder / "generation_config.json")
     text_config = config.get("text_config") if isinstance(config.get("text_config"), dict) else {}
-    special_tokens = {name: token for name in _SPECIAL_TOKEN_NAMES if (token := _token_text(tokenizer_config.get(name))) is not None}
+    special_tokens = {
+        name: token for name in _SPECIAL_TOKEN_NAMES if (token := _token_text(tokenizer_config.get(name))) is not None
+    }
     eos = [tokenizer.token_to_id(special_tokens["eos_token"])] if "eos_token" in special_tokens else []
     for source in (generation_config, config, text_config or {}):
         configured = source.get("eos_token_id")

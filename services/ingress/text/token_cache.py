@@ -66,6 +66,7 @@ class CacheHit:
 
 class _ScopeTable:
     """The entries of one scope by text digest, least recently used first."""
+
     def __init__(self) -> None:
         self.entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
         self.size_bytes = 0

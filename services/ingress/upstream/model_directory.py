@@ -1,18 +1,18 @@
 """The models that the ingress serves: those registered in the catalog for which it also has a tokenizer."""
 
 from __future__ import annotations
-from libs.counters import counter, gauge
 
 import asyncio
 import random
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import grpc
 
 from libs.contracts.segue.v1.catalog_pb2 import ListModelsRequest, ListModelsResponse, Model
 from libs.contracts.segue.v1.catalog_pb2_grpc import CatalogStub
+from libs.counters import counter, gauge
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from services.ingress.errors import model_not_found
@@ -122,7 +122,9 @@ class ModelDirectory:
         by_fingerprint = {model.fingerprint: model for model in response.models}
         served, without_tokenizer = {}, set()
         for name in response.names:
-            variants = [by_fingerprint[fingerprint] for fingerprint in name.fingerprints if fingerprint in by_fingerprint]
+            variants = [
+                by_fingerprint[fingerprint] for fingerprint in name.fingerprints if fingerprint in by_fingerprint
+            ]
             if not variants:
                 continue
             tokenizer = self._tokenizers.get(name.name)

@@ -6,27 +6,27 @@ that disappears from DNS keeps its tunnel until it breaks, but is not redialed.
 """
 
 from __future__ import annotations
-from libs.counters import counter, gauge
 
 import asyncio
 import random
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
+from libs.backoff import Backoff
 from libs.controller.wire.merging import merge_deliveries
+from libs.counters import counter, gauge
 from libs.service.channel import open_channel
 from libs.service.logs import get_logger
 from libs.service.transport import Transport
-from libs.tunnel import Handlers, Registry, Side, Tunnel, TunnelClosedError, TunnelConfig
+from libs.tunnel import Handlers, Registry, Side, Tunnel, TunnelClosedError
 from libs.tunnel.grpc_carrier import dial
 
 SERVICE = "segue.v1.Router"
 
 _CONNECT_TIMEOUT_S = 5.0
-_FIRST_DELAY_S = 0.1
-_LONGEST_DELAY_S = 5.0
+_REDIAL_BACKOFF = Backoff(initial_s=0.2, max_s=5.0, jitter=1.0)
 _STABLE_AFTER_S = 5.0  # A tunnel that stays up this long resets the backoff.
 
 log = get_logger(__name__)
@@ -78,7 +78,9 @@ class RouterTunnels:
                 self._hostnames = await self._resolve()
                 self.counters.known = len(self._hostnames)
                 for address in sorted(self._hostnames.keys() - self._tasks.keys()):
-                    self._tasks[address] = group.create_task(self._maintain_tunnel(address), name=f"router tunnel {address}")
+                    self._tasks[address] = group.create_task(
+                        self._maintain_tunnel(address), name=f"router tunnel {address}"
+                    )
                 await asyncio.sleep(self._dns_refresh_s * random.uniform(0.8, 1.2))  # noqa: S311
 
     @property
@@ -136,8 +138,7 @@ class RouterTunnels:
                 started = loop.time()
                 await self._run_tunnel(address, name)
                 failures = 0 if loop.time() - started > _STABLE_AFTER_S else failures + 1
-                longest = min(_LONGEST_DELAY_S, _FIRST_DELAY_S * 2 ** min(failures, 10))
-                await asyncio.sleep(random.uniform(0, longest))  # noqa: S311
+                await asyncio.sleep(_REDIAL_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
         finally:
             self._tasks.pop(address, None)
 

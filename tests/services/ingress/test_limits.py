@@ -20,30 +20,31 @@ from services.ingress.errors import ApiError
 from services.ingress.http import server as http_server
 from services.ingress.http.json_limits import MAX_NODES, estimate_memory
 from services.ingress.limits import MemoryBudget, PromptMeter, Reservation
-from services.ingress.openai.schemas import ChatBody, CompletionBody
-from services.ingress.text import token_cache as memo
-from services.ingress.text import tokenizer as text_model
+from services.ingress.openai.request_fields import ChatBody, CompletionBody
+from services.ingress.text import token_cache
+from services.ingress.text import tokenizer as tokenizer_module
 from services.ingress.text.model_files import ModelFiles
-from services.ingress.text.tokenizer import TextModel
-from tests.services.ingress.fake_router import Exchange, answering
-from tests.services.ingress.harness import WITHIN_S, eventually, running
-from tests.services.ingress.hostile import ATTACKS, TEXT, ingress_process, post
+from services.ingress.text.tokenizer import ModelTokenizer
+from tests.services.ingress.support.fakes import RouterCall, generates
+from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
+from tests.services.ingress.support.hostile import ATTACKS, TEXT, ingress_process, post
 
 HEAD = b"POST /tokenize HTTP/1.1\r\nhost: x\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads peak memory from /proc")
 async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Path) -> None:
     context = 131_072
-    streams: list[Exchange] = []
+    streams: list[RouterCall] = []
 
-    async def script(exchange: Exchange) -> None:
-        if len(exchange.prompt) > 1:
-            await answering([50])(exchange)
+    async def script(call: RouterCall) -> None:
+        if len(call.prompt) > 1:
+            await generates([50])(call)
         else:
-            streams.append(exchange)
-            exchange.tokens([50], 0)
-            await exchange.cancelled.wait()
+            streams.append(call)
+            call.tokens([50], 0)
+            await call.cancelled.wait()
 
     live = {"model": "m", "prompt": [50], "stream": True, "max_tokens": 100}
     async with (
@@ -56,20 +57,20 @@ async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Pat
         await anext(lines)
         attacks = [*ATTACKS.values(), ATTACKS["wide words"]]
         assert len(attacks) == 20
-        sent = [asyncio.create_task(post(ingress.port, one.path, one.body())) for one in attacks]
+        sent = [asyncio.create_task(post(ingress.port, attack.path, attack.body())) for attack in attacks]
         for index, done in enumerate(asyncio.as_completed(sent), 1):
             await done
             streams[0].tokens([50], index)
             assert '"choices"' in await anext(lines)
         for attack, task in zip(attacks, sent, strict=True):
-            status, answer = task.result()
-            if status == 429:  # alone, it must reach the limit that it aims at
-                status, answer = await post(ingress.port, attack.path, attack.body())
-            assert (status // 100, answer["error"]["code"]) == (4, attack.code), attack.fields
-            assert len(json.dumps(answer)) < 2_000
+            status, response = task.result()
+            if status == 429:  # Sent alone, the attack must hit the limit that it targets.
+                status, response = await post(ingress.port, attack.path, attack.body())
+            assert (status // 100, response["error"]["code"]) == (4, attack.code), attack.fields
+            assert len(json.dumps(response)) < 2_000
         full = {"model": "m", "prompt": "a " * (context // 2 - 1), "max_tokens": 1}
-        _, answer = await post(ingress.port, TEXT, json.dumps(full).encode())
-        assert answer["usage"]["total_tokens"] == context
+        _, response = await post(ingress.port, TEXT, json.dumps(full).encode())
+        assert response["usage"]["total_tokens"] == context
         assert ingress.peak_rss_mib() < 512
 
 
@@ -110,39 +111,39 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
         tokenizer.normalizer = normalizers.Prepend("▁")
     trainer = trainers.BpeTrainer(vocab_size=100, special_tokens=["<eos>"], show_progress=False)
     tokenizer.train_from_iterator([text], trainer)
-    monkeypatch.setattr(text_model, "_PIECE_CHARACTERS", 100)
-    monkeypatch.setattr(text_model, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
-    assert await TextModel("m", ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
+    monkeypatch.setattr(tokenizer_module, "_PIECE_CHARACTERS", 100)
+    monkeypatch.setattr(tokenizer_module, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
+    assert await ModelTokenizer("m", ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
 
 
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
     meter = PromptMeter(4_096, "prompt", Reservation(MemoryBudget(1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
-        await TextModel.load("m", folder).encode("a " * 1_000_000, meter)
+        await ModelTokenizer.load("m", folder).encode("a " * 1_000_000, meter)
     assert meter.tokens < 20_000
 
 
 async def test_a_refused_body_is_freed_without_the_garbage_collector(folder: Path) -> None:
-    async with running(folder, answering([50])) as rig:
+    async with running(folder, generates([50])) as harness:
         gc.disable()
         try:
-            assert (await rig.chat("a " * 20_000, user="refused")).status_code == 400
-            await rig.at_rest()
-            assert not [one for one in gc.get_objects(0) if type(one) is ChatBody and one.user == "refused"]
+            assert (await harness.chat("a " * 20_000, user="refused")).status_code == 400
+            await harness.wait_idle()
+            assert not [item for item in gc.get_objects(0) if type(item) is ChatBody and item.user == "refused"]
         finally:
             gc.enable()
 
 
 async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folder: Path) -> None:
-    async with running(folder, answering([50]), request_memory_bytes=4 << 20) as rig:
-        budget, port = rig.ingress.api.memory, rig.ingress.server.port
+    async with running(folder, generates([50]), request_memory_bytes=4 << 20) as harness:
+        budget, port = harness.ingress.api.memory, harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 8000000\r\n\r\n" + b" " * (3 << 20))
         await eventually(lambda: budget.reserved_bytes == 3 << 20, "upload received")
         assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 429
-        assert (await rig.chat()).status_code == 200
+        assert (await harness.chat()).status_code == 200
         writer.close()
-        await rig.at_rest()
+        await harness.wait_idle()
         assert budget.reserved_bytes == 0
         assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 413
 
@@ -156,12 +157,12 @@ async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folde
     ],
 )
 async def test_http_framing_is_bounded(folder: Path, rest: bytes) -> None:
-    async with running(folder) as rig, asyncio.timeout(WITHIN_S):
-        reader, writer = await asyncio.open_connection("127.0.0.1", rig.ingress.server.port)
+    async with running(folder) as harness, asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
         writer.write(HEAD + rest)
         assert b"at most 128 headers" in await reader.read()
         writer.close()
-        await rig.at_rest()
+        await harness.wait_idle()
 
 
 @pytest.mark.parametrize("crowded", [False, True])
@@ -169,16 +170,50 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
     monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", 0)
     if not crowded:
         monkeypatch.setattr(http_server, "_KEEP_ALIVE_S", 0.01)
-    async with running(folder, max_requests=1) as rig, asyncio.timeout(WITHIN_S):
-        reader, writer = await asyncio.open_connection("127.0.0.1", rig.ingress.server.port)
+    async with running(folder, max_requests=1) as harness, asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
         if crowded:
-            assert (await rig.http.get("/healthz")).status_code == 200
+            assert (await harness.http.get("/healthz")).status_code == 200
         assert await reader.read() == b""
         writer.close()
 
 
-def test_the_memo_is_bounded_across_tenants() -> None:
-    turns, ids = memo.TurnMemo(8 << 20, 256), array("I", bytes(7 << 20))
+def test_token_cache_is_bounded_across_tenants() -> None:
+    cache, ids = token_cache.TokenCache(8 << 20, 256), array("I", bytes(7 << 20))
     for tenant in range(12):
-        turns.remember(memo.Scope(str(tenant), "m"), "text", ids, None)
-    assert 56 << 20 < turns.bytes <= 64 << 20
+        cache.put(token_cache.CacheScope(str(tenant), "m"), "text", ids, None)
+    assert 56 << 20 < cache.size_bytes <= 64 << 20
+
+
+@pytest.mark.parametrize("spare_connections", [0, 100])
+async def test_stalled_uploads_cannot_hold_all_slots_or_connections(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, spare_connections: int
+) -> None:
+    monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", spare_connections)
+    async with running(folder, generates([50]), max_requests=4) as harness, asyncio.timeout(TIMEOUT_S):
+        uploads = [await asyncio.open_connection("127.0.0.1", harness.ingress.server.port) for _ in range(4)]
+        memory = harness.ingress.api.memory
+        for count, (_, writer) in enumerate(reversed(uploads), 1):
+            writer.write(HEAD + b"content-length: 100\r\n\r\n{")
+            await eventually(lambda count=count: memory.reserved_bytes == count, "upload started")
+
+        assert (await harness.chat()).status_code == 200
+
+        if not spare_connections:
+            oldest_upload, _ = uploads[-1]
+            assert await oldest_upload.read() == b""
+        for _, writer in uploads:
+            writer.close()
+        await harness.wait_idle()
+
+
+async def test_small_stalled_uploads_cannot_hold_all_memory(folder: Path) -> None:
+    async with running(folder, generates([50]), request_memory_bytes=1 << 20) as harness:
+        memory, port = harness.ingress.api.memory, harness.ingress.server.port
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(HEAD + b"content-length: 2000000\r\n\r\n" + b" " * (896 << 10))
+        await eventually(lambda: memory.reserved_bytes == 896 << 10, "upload holds seven eighths of the budget")
+        assert (await harness.chat()).status_code == 200
+        writer.write(b" ")
+        await eventually(lambda: memory.reserved_bytes == 0, "upload rejected")
+        writer.close()

@@ -13,8 +13,8 @@ from libs.service import lifecycle
 from services.ingress.limits import offload
 from services.ingress.server import Ingress, assemble
 from services.ingress.settings import IngressSettings
-from tests.services.ingress.fake_router import answering, fake_catalog, fake_router
-from tests.services.ingress.harness import SECRET, WITHIN_S, running
+from tests.services.ingress.support.fakes import fake_catalog, fake_router, generates
+from tests.services.ingress.support.harness import SECRET, TIMEOUT_S, running
 
 
 def crash(*_: object) -> NoReturn:
@@ -24,13 +24,14 @@ def crash(*_: object) -> NoReturn:
 @pytest.mark.parametrize(
     "step",
     [
-        "router_links.RouterLinks._resolve",
-        "router_links.RouterLinks._hold",
-        "router_links.RouterLinks.wait_change",
-        "model_directory.ModelDirectory._take",
-        "http_server._Server.on_tick",
+        "upstream.router_tunnels.RouterTunnels._resolve",
+        "upstream.router_tunnels.RouterTunnels._run_tunnel",
+        "upstream.router_tunnels.RouterTunnels.wait_for_change",
+        "upstream.model_directory.ModelDirectory._update",
+        "http.server._Server.on_tick",
     ],
 )
+@pytest.mark.slow
 async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
     monkeypatch.setattr(lifecycle, "_exit_after", lambda _: None)
     monkeypatch.setattr(lifecycle, "_settle_heap", lambda: None)
@@ -40,8 +41,8 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
         built.append(await assemble(settings, service))
         monkeypatch.setattr(f"services.ingress.{step}", crash)
 
-    async with fake_catalog() as catalog, asyncio.timeout(3 * WITHIN_S):
-        given: dict[str, Any] = {
+    async with fake_catalog() as catalog, asyncio.timeout(TIMEOUT_S):
+        fields: dict[str, Any] = {
             "listen": "127.0.0.1:0",
             "routers": ("127.0.0.1:9",),
             "catalog": catalog.address,
@@ -50,8 +51,8 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
             "models_refresh_s": 0.05,
             "dns_refresh_s": 0.05,
         }
-        assert await lifecycle.serve(IngressSettings(**given), build) == lifecycle.EXIT_FAILED
-    assert built[0].api.why_not_ready == "stopping"
+        assert await lifecycle.serve(IngressSettings(**fields), build) == lifecycle.EXIT_FAILED
+    assert built[0].api.not_ready_reason == "stopping"
     for listener in built[0].server._server.servers:
         listener.close()  # a crashed server leaves this to the process's exit
 
@@ -72,8 +73,8 @@ async def test_an_unresolvable_router_does_not_hide_the_next(folder: Path, monke
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
     async with (
-        fake_router(answering([50])) as router,
-        running(folder, answering([]), routers=("gone.invalid:1", router.address)) as rig,  # waits for one link
+        fake_router(generates([50])) as router,
+        running(folder, generates([]), routers=("gone.invalid:1", router.address)) as harness,  # waits for one tunnel
     ):
-        assert (await rig.chat()).status_code == 200
-        assert rig.ingress.links.counters.resolve_failures > 0
+        assert (await harness.chat()).status_code == 200
+        assert harness.ingress.tunnels.counters.resolve_failures > 0

@@ -16,25 +16,25 @@ from services.ingress.tenants import Tenants, read_keys
 SECRET = bytes(range(32))
 
 
-def test_without_keys_everybody_is_default() -> None:
+def test_without_keys_every_request_gets_the_default_tenant() -> None:
     tenants = Tenants(SECRET, None)
     for header in (None, "", "Bearer anything", "Basic eA=="):
-        assert tenants.of(header).id == "default"
-        assert tenants.of(header).salt == salt("default", SECRET)
+        assert tenants.authenticate(header).id == "default"
+        assert tenants.authenticate(header).salt == salt("default", SECRET)
 
 
-def test_keys_rotate_and_tenants_stay() -> None:
+def test_several_keys_can_share_a_tenant() -> None:
     tenants = Tenants(SECRET, {"old": "alice", "new": "alice", "b": "bob"})
-    assert tenants.of("Bearer old") == tenants.of("bearer  new")
-    assert tenants.of("Bearer b").salt != tenants.of("Bearer old").salt
+    assert tenants.authenticate("Bearer old") == tenants.authenticate("bearer  new")
+    assert tenants.authenticate("Bearer b").salt != tenants.authenticate("Bearer old").salt
     for header in (None, "", "old", "Basic old", "Bearer", "Bearer ol", "Bearer old2"):
         with pytest.raises(ApiError) as error:
-            tenants.of(header)
+            tenants.authenticate(header)
         assert error.value.status == 401
 
 
-def test_a_salt_shows_nowhere() -> None:
-    tenant = Tenants(SECRET, None).of(None)
+def test_repr_hides_the_salt() -> None:
+    tenant = Tenants(SECRET, None).authenticate(None)
     assert tenant.salt not in repr(tenant)
 
 
@@ -52,7 +52,7 @@ def test_short_secrets_are_refused() -> None:
         ("d.json", '{"keys": {"sk-1": "alice"}}'),
     ],
 )
-def test_forms_of_a_keys_file(tmp_path: Path, name: str, text: str) -> None:
+def test_keys_file_formats(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     assert read_keys(tmp_path / name) == {"sk-1": "alice"}
 
@@ -68,14 +68,14 @@ def test_forms_of_a_keys_file(tmp_path: Path, name: str, text: str) -> None:
         ("f.toml", ""),
     ],
 )
-def test_bad_keys_files_are_told_without_the_keys(tmp_path: Path, name: str, text: str) -> None:
+def test_keys_file_errors_do_not_reveal_keys(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(StartError) as error:
         read_keys(tmp_path / name)
     assert "sk-1" not in str(error.value)
 
 
-def test_a_missing_keys_file(tmp_path: Path) -> None:
+def test_missing_keys_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="cannot be read"):
         read_keys(tmp_path / "nowhere.toml")
 
@@ -83,21 +83,21 @@ def test_a_missing_keys_file(tmp_path: Path) -> None:
 DIGEST = hashlib.sha256(b"sk-1").hexdigest()
 
 
-def test_a_digest_admits_its_key_and_is_no_key_itself(tmp_path: Path) -> None:
+def test_digest_authenticates_its_key_but_is_not_a_key(tmp_path: Path) -> None:
     unset = hashlib.sha256(b"").hexdigest()  # the documented command, run without $KEY
     (tmp_path / "keys.toml").write_text(f'"sha256:{DIGEST}" = "alice"\n"sha256:{unset}" = "bob"')
     tenants = Tenants(SECRET, read_keys(tmp_path / "keys.toml"))
-    assert tenants.of("Bearer sk-1").id == "alice"
+    assert tenants.authenticate("Bearer sk-1").id == "alice"
     for key in (DIGEST, f"sha256:{DIGEST}", ""):
         with pytest.raises(ApiError):
-            tenants.of(f"Bearer {key}")
+            tenants.authenticate(f"Bearer {key}")
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [('"sha256:sk-1" = "a"', "64 hex digits"), (f'"sha256:{DIGEST}" = "a"\n"sk-1" = "b"', "share a key")],
 )
-def test_bad_digests_stop_the_start(tmp_path: Path, text: str, reason: str) -> None:
+def test_invalid_digests_fail_the_start(tmp_path: Path, text: str, reason: str) -> None:
     (tmp_path / "keys.toml").write_text(text)
     with pytest.raises(StartError, match=reason) as error:
         read_keys(tmp_path / "keys.toml")

@@ -1,4 +1,4 @@
-"""Small tokenizers with the traits that matter: a byte-level one and a metaspace one with byte fallback."""
+"""Tiny tokenizers of the two supported families: byte level, and metaspace with byte fallback."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
+
+from services.ingress.text.detokenizer import TokenBytes
 
 SPECIALS = ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>", "<end_of_turn>")
 EOS, BOS, START, END = 1, 2, 4, 5
@@ -20,7 +22,7 @@ def byte_level(merges: tuple[tuple[str, str], ...] = (("t", "h"), ("th", "e"), (
     tokenizer = Tokenizer(models.BPE(vocab=vocab, merges=list(merges)))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()
-    return _finished(tokenizer)
+    return _add_special_tokens(tokenizer)
 
 
 def byte_fallback() -> Tokenizer:
@@ -32,17 +34,17 @@ def byte_fallback() -> Tokenizer:
     tokenizer = Tokenizer(models.BPE(vocab=vocab, merges=merges, byte_fallback=True, unk_token="<unk>", fuse_unk=True))
     tokenizer.normalizer = normalizers.Replace(" ", "▁")
     tokenizer.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()])
-    return _finished(tokenizer)
+    return _add_special_tokens(tokenizer)
 
 
-def _finished(tokenizer: Tokenizer) -> Tokenizer:
+def _add_special_tokens(tokenizer: Tokenizer) -> Tokenizer:
     tokenizer.add_special_tokens([AddedToken(token, special=True, normalized=False) for token in SPECIALS])
     tokenizer.post_processor = processors.TemplateProcessing(single="<bos> $A", special_tokens=[("<bos>", BOS)])
     return tokenizer
 
 
 def write_folder(folder: Path, tokenizer: Tokenizer, *, chat_template: str | None = None, gemma: bool = True) -> Path:
-    """A model's folder as it is downloaded, without weights."""
+    """Write a Hugging Face model folder without weights."""
     folder.mkdir(parents=True, exist_ok=True)
     tokenizer.save(str(folder / "tokenizer.json"))
     config = {
@@ -61,3 +63,8 @@ def write_folder(folder: Path, tokenizer: Tokenizer, *, chat_template: str | Non
     (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [EOS]}))
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
     return folder
+
+
+def decode(token_bytes: TokenBytes, ids: list[int]) -> str:
+    """Decode all ids at once, as a reference for incremental detokenization."""
+    return b"".join(token_bytes[token_id] for token_id in ids).decode("utf-8", "replace")

@@ -1,4 +1,4 @@
-"""The `segue` object of an answer that was resumed."""
+"""The `segue` object of a response that resumed after a failure."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from libs.contracts.segue.v1.common_pb2 import FinishReason, Tier, TierTokens, Timings, Usage
 from libs.contracts.segue.v1.router_pb2 import AttemptReport, CompletedDelivery, TokensDelivery
 from libs.tunnel import CloseReason
-from tests.services.ingress.fake_router import Exchange
-from tests.services.ingress.harness import running
+from tests.services.ingress.support.fakes import RouterCall
+from tests.services.ingress.support.harness import running
 
 COLD = Usage(prompt_tokens=4, computed_tokens=4)
 RESTORED = Usage(
@@ -30,23 +30,28 @@ async def test_each_attempt_has_its_own_figures(folder: Path, routers: int) -> N
         timings=Timings(restore_ms=70), predicted_ttft_ms=80, ttft_ms=75,
     )  # fmt: skip
 
-    async def script(exchange: Exchange) -> None:
-        usage = RESTORED if exchange.submit.delivered else COLD
-        if not exchange.submit.delivered:
-            exchange.send(tokens=TokensDelivery(index=0, tokens=[70], usage=usage, started=[first]))
-        if routers == 1 or exchange.submit.delivered:
-            exchange.send(tokens=TokensDelivery(index=1, tokens=[71], usage=usage, started=[second]))
-            exchange.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_LENGTH, usage=usage))
-        exchange.route.close(CloseReason.DONE)
+    async def script(call: RouterCall) -> None:
+        usage = RESTORED if call.submit.delivered else COLD
+        if not call.submit.delivered:
+            call.send(tokens=TokensDelivery(index=0, tokens=[70], usage=usage, started=[first]))
+        if routers == 1 or call.submit.delivered:
+            call.send(tokens=TokensDelivery(index=1, tokens=[71], usage=usage, started=[second]))
+            call.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_LENGTH, usage=usage))
+        call.route.close(CloseReason.DONE)
 
-    async with running(folder, script, script) as rig:
-        served = (await rig.chat(max_tokens=2)).json()["segue"]
+    async with running(folder, script, script) as harness:
+        details = (await harness.chat(max_tokens=2)).json()["segue"]
 
-    assert (served["routers"], served["attempts"], served["workers"], served["worker"]) == (routers, 2, ["a", "b"], "b")
+    assert (details["routers"], details["attempts"], details["workers"], details["worker"]) == (
+        routers,
+        2,
+        ["a", "b"],
+        "b",
+    )
     fields = ("attempt", "resumed_at", "tier", "restored_tokens", "predicted_ttft_ms", "ttft_ms")
-    assert [[one[name] for name in fields] for one in served["attempt_details"]] == [
+    assert [[attempt[name] for name in fields] for attempt in details["attempt_details"]] == [
         [1, 0, "none", 0, 10, 11],
         [2, 1, "object", 4, 80, 75],
     ]
     for name in ("tier", "cached_tokens", "restored_tokens", "computed_tokens", "predicted_ttft_ms", "timings"):
-        assert served[name] == served["attempt_details"][0][name], name
+        assert details[name] == details["attempt_details"][0][name], name

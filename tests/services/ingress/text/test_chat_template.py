@@ -1,7 +1,8 @@
-"""Rendering against transformers' own, and the rules around it."""
+"""Chat templates render as in transformers, and model folders are loaded and validated."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateError, TemplateRefusedError
+from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateError, TemplateRenderError
 from services.ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
-from services.ingress.text.tokenizer import TextModel
-from tests.services.ingress.models import BOS, END, EOS, START, byte_level, write_folder
+from services.ingress.text.tokenizer import ModelTokenizer
+from tests.services.ingress.support.models import BOS, END, EOS, START, byte_level, write_folder
 
 CHATML = (
     "{% for message in messages %}\n"
@@ -25,7 +26,7 @@ CHATML = (
 
 words = st.text(alphabet="ab <>&'\"é\n", max_size=12)
 turns = st.lists(words, min_size=1, max_size=6).map(
-    lambda said: [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(said)]
+    lambda contents: [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(contents)]
 )
 conversations = st.tuples(st.none() | words, turns).map(
     lambda pair: ([] if pair[0] is None else [{"role": "system", "content": pair[0]}]) + pair[1]
@@ -39,42 +40,44 @@ def transformers_tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return transformers.PreTrainedTokenizerFast.from_pretrained(str(folder))
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60, deadline=None)
 @given(conversations, st.booleans())
-def test_renders_and_tokenizes_as_transformers_does(
+def test_rendering_matches_transformers(
     transformers_tokenizer: Any, tmp_path_factory: pytest.TempPathFactory, messages: list[dict[str, str]], prompt: bool
 ) -> None:
     for source in (GEMMA_TEMPLATE.read_text(), CHATML):
-        theirs = transformers_tokenizer.apply_chat_template(
+        expected = transformers_tokenizer.apply_chat_template(
             messages, chat_template=source, add_generation_prompt=prompt, tokenize=False
         )
         variables = {"bos_token": "<bos>", "eos_token": "<eos>"}
-        assert ChatTemplate(source, variables).render(messages, add_generation_prompt=prompt) == theirs
+        assert ChatTemplate(source, variables).render(messages, add_generation_prompt=prompt) == expected
 
 
-async def test_chat_ids_are_those_of_transformers(transformers_tokenizer: Any, tmp_path: Path) -> None:
-    model = TextModel.load("m", write_folder(tmp_path, byte_level()))
+@pytest.mark.slow
+async def test_chat_ids_match_transformers(transformers_tokenizer: Any, tmp_path: Path) -> None:
+    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
     messages = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": " the <end_of_turn> hall "}]
     assert model.template is not None
     ids = await model.encode(model.template.render(messages, add_generation_prompt=True))
-    theirs = transformers_tokenizer.apply_chat_template(
+    expected = transformers_tokenizer.apply_chat_template(
         messages, chat_template=GEMMA_TEMPLATE.read_text(), add_generation_prompt=True, return_dict=False
     )
-    assert ids == theirs
+    assert ids == expected
     assert ids[:2] == [BOS, START]
 
 
-def test_a_conversation_the_template_refuses_is_told_in_its_words() -> None:
+def test_render_error_contains_the_template_message() -> None:
     template = ChatTemplate(GEMMA_TEMPLATE.read_text(), {"bos_token": "<bos>"})
-    with pytest.raises(TemplateRefusedError, match="must alternate"):
+    with pytest.raises(TemplateRenderError, match="must alternate"):
         template.render(
             [{"role": "user", "content": "a"}, {"role": "user", "content": "b"}], add_generation_prompt=True
         )
 
 
 @pytest.mark.parametrize("source", ["{{ messages.__class__.__mro__ }}", "{{ messages.append(1) }}", "{{ nothing.x }}"])
-def test_templates_are_kept_in_a_sandbox(source: str) -> None:
-    with pytest.raises(TemplateRefusedError):
+def test_templates_are_sandboxed(source: str) -> None:
+    with pytest.raises(TemplateRenderError):
         ChatTemplate(source, {}).render([{"role": "user", "content": "a"}], add_generation_prompt=True)
 
 
@@ -98,7 +101,7 @@ def test_precedence_of_templates(tmp_path: Path) -> None:
 
 
 async def test_bos_is_never_doubled_and_stop_tokens_are_found(tmp_path: Path) -> None:
-    model = TextModel.load("m", write_folder(tmp_path, byte_level()))
+    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
     plain = await model.encode_prompt("hall")
     assert plain[0] == BOS
     assert await model.encode_prompt("<bos>hall") == plain
@@ -107,21 +110,20 @@ async def test_bos_is_never_doubled_and_stop_tokens_are_found(tmp_path: Path) ->
     assert model.chat_stop_ids == (EOS, END)
 
 
-async def test_bos_by_configuration_alone(tmp_path: Path) -> None:
+async def test_add_bos_token_works_without_a_post_processor(tmp_path: Path) -> None:
     folder = write_folder(tmp_path, byte_level())
     raw = (folder / "tokenizer.json").read_text()
-    import json
 
     content = json.loads(raw)
     content["post_processor"] = None
     (folder / "tokenizer.json").write_text(json.dumps(content))
-    assert (await TextModel.load("m", folder).encode_prompt("a"))[0] != BOS
+    assert (await ModelTokenizer.load("m", folder).encode_prompt("a"))[0] != BOS
     (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<bos>", "add_bos_token": True}))
-    assert (await TextModel.load("m", folder).encode_prompt("a"))[0] == BOS
+    assert (await ModelTokenizer.load("m", folder).encode_prompt("a"))[0] == BOS
 
 
-async def test_long_texts_are_encoded_as_short_ones_are(tmp_path: Path) -> None:
-    model = TextModel.load("m", write_folder(tmp_path, byte_level()))
+async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
+    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
     piece = "the hall é "
     assert await model.encode(piece * 2_000) == (await model.encode(piece)) * 2_000
 
@@ -131,12 +133,12 @@ def test_damaged_files_are_named(tmp_path: Path, name: str) -> None:
     folder = write_folder(tmp_path, byte_level())
     (folder / name).write_text("{")
     with pytest.raises(ModelFilesError, match=name):
-        TextModel.load("m", folder)
+        ModelTokenizer.load("m", folder)
     (folder / name).write_text("[]")
     with pytest.raises(ModelFilesError, match=name):
-        TextModel.load("m", folder)
+        ModelTokenizer.load("m", folder)
 
 
-def test_a_missing_folder_is_told(tmp_path: Path) -> None:
+def test_missing_folder_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ModelFilesError, match="does not exist"):
-        TextModel.load("m", tmp_path / "nowhere")
+        ModelTokenizer.load("m", tmp_path / "nowhere")

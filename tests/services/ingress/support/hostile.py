@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from services.ingress.http.json_limits import MAX_NODES, MAX_VALUES
-from tests.services.ingress.fake_router import Script, fake_catalog, fake_router
-from tests.services.ingress.test_process import started
+from tests.services.ingress.support.fakes import Script, fake_catalog, fake_router
+from tests.services.ingress.support.process import start_ingress
 
 TEXT, CHAT, TOKENIZE = "/v1/completions", "/v1/chat/completions", "/tokenize"
 TOO_LARGE, TOO_LONG = "body_too_large", "context_length_exceeded"
@@ -75,13 +75,13 @@ async def ingress_process(folder: Path, max_context: int, script: Script) -> Asy
     async with (
         fake_catalog(max_context=max_context) as catalog,
         fake_router(script) as router,
-        started("--routers", router.address, "--catalog", catalog.address, "--models", f"m={folder}") as ingress,
+        start_ingress("--routers", router.address, "--catalog", catalog.address, "--models", f"m={folder}") as ingress,
     ):
-        yield Target(ingress.process.pid, int((await ingress.until(r"listening.* listen=\S+:(\d+)"))[1]))
+        yield Target(ingress.process.pid, int((await ingress.wait_for_log(r"listening.* listen=\S+:(\d+)"))[1]))
 
 
 async def post(port: int, path: str, body: bytes) -> tuple[int, Any]:
-    """Send the whole body before reading, as simple clients do; return the status and the parsed answer."""
+    """Send the whole body before reading, as simple clients do; return the status and the parsed response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(
@@ -90,7 +90,7 @@ async def post(port: int, path: str, body: bytes) -> tuple[int, Any]:
         for start in range(0, len(body), 1 << 18):
             writer.write(body[start : start + (1 << 18)])
             await writer.drain()
-        head, _, answer = (await reader.read()).partition(b"\r\n\r\n")
-        return int(head.split()[1]), json.loads(answer)
+        head, _, response = (await reader.read()).partition(b"\r\n\r\n")
+        return int(head.split()[1]), json.loads(response)
     finally:
         writer.close()

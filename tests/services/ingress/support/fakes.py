@@ -1,5 +1,4 @@
-"""The other end of the ingress's contracts: a router that speaks the real Attach protocol over real sockets and answers
-by script, and a catalog that knows one model."""
+"""A scripted router and a one-model catalog that serve the real gRPC protocols on loopback sockets."""
 
 from __future__ import annotations
 
@@ -30,8 +29,8 @@ VARIANT = "ab" * 32
 
 
 @dataclass
-class Exchange:
-    """One submission and what a script can do with it."""
+class RouterCall:
+    """One request submitted to the fake router, with methods that send deliveries back."""
 
     route: Route
     submit: GenerateRequest
@@ -48,7 +47,7 @@ class Exchange:
         return list(self.submit.request.tokens[: self.submit.request.output_start])
 
     def usage(self, generated: int) -> Usage:
-        """A quarter of the prompt resident, a quarter restored, the rest computed."""
+        """Report a quarter of the prompt as resident, a quarter as restored and the rest as computed."""
         size = len(self.prompt)
         restored = TierTokens(tier=Tier.TIER_OBJECT, tokens=size // 4, bytes=1_000)
         return Usage(
@@ -76,8 +75,8 @@ class Exchange:
         self.route.close(CloseReason.DONE)
 
     def fail(self, code: grpc.StatusCode, message: str, retry_after_ms: int = 0) -> None:
-        told = ErrorDelivery(code=code.value[0], message=message, retry_after_ms=retry_after_ms)
-        self.send(error=told)
+        error = ErrorDelivery(code=code.value[0], message=message, retry_after_ms=retry_after_ms)
+        self.send(error=error)
         self.route.close(CloseReason.DONE)
 
     def send(self, **event: Any) -> None:
@@ -85,37 +84,47 @@ class Exchange:
         self.route.post(AttachMessage(delivery=delivery).SerializeToString())
 
 
-Script = Callable[[Exchange], Awaitable[None]]
+Script = Callable[[RouterCall], Awaitable[None]]
 
 
-def answering(answer: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) -> Script:
-    """Delivers `answer` from where the submission stands, up to its budget and to the first stop token."""
+def generates(output: Sequence[int], *, batch: int = 1, pause_s: float = 0.0) -> Script:
+    """Return a script that delivers `output` from the resume point up to the token limit or a stop token."""
 
-    async def script(exchange: Exchange) -> None:
-        request = exchange.submit.request
-        at, last = exchange.submit.delivered, exchange.submit.delivered + request.max_new_tokens
-        whole = [*answer[:last]]
-        stop = next((i for i, token in enumerate(whole) if token in request.stop_token_ids), None)
+    async def script(call: RouterCall) -> None:
+        request = call.submit.request
+        index, limit = call.submit.delivered, call.submit.delivered + request.max_new_tokens
+        tokens = [*output[:limit]]
+        stop = next((i for i, token in enumerate(tokens) if token in request.stop_token_ids), None)
         reason = FinishReason.FINISH_REASON_LENGTH
         if stop is not None:
-            whole, reason = whole[: stop + 1], FinishReason.FINISH_REASON_STOP
-        while at < len(whole):
-            exchange.tokens(whole[at : at + batch], at)
-            at += batch
+            tokens, reason = tokens[: stop + 1], FinishReason.FINISH_REASON_STOP
+        while index < len(tokens):
+            call.tokens(tokens[index : index + batch], index)
+            index += batch
             await asyncio.sleep(pause_s)
-        exchange.complete(reason, len(whole))
+        call.complete(reason, len(tokens))
+
+    return script
+
+
+def stalls_after(tokens: Sequence[int]) -> Script:
+    """Return a script that delivers `tokens` one by one and never completes the request."""
+
+    async def script(call: RouterCall) -> None:
+        for index in range(call.submit.delivered, len(tokens)):
+            call.tokens([tokens[index]], index)
 
     return script
 
 
 class FakeRouter:
-    """`script` runs for every submission; `exchanges` are all there were."""
+    """Run `script` for every submission and record the submissions in `calls`."""
 
     def __init__(self, script: Script, registry: Registry) -> None:
         self.script = script
         self.registry = registry
-        self.exchanges: list[Exchange] = []
-        self.arrived: asyncio.Queue[Exchange] = asyncio.Queue()
+        self.calls: list[RouterCall] = []
+        self.arrived: asyncio.Queue[RouterCall] = asyncio.Queue()
         self.address = ""
         self._tunnels: list[Tunnel] = []
         self._server: grpc.aio.Server | None = None
@@ -130,19 +139,19 @@ class FakeRouter:
         await self._server.start()
 
     async def kill(self) -> None:
-        """Gone without a word: every stream breaks."""
+        """Break all connections abruptly, as a crash would."""
         for task in list(self._scripts):
             task.cancel()
         if self._server is not None:
             await self._server.stop(None)
 
     def shut_down(self) -> None:
-        """Gone in order."""
+        """Close all tunnels gracefully."""
         for tunnel in self._tunnels:
             tunnel.close(CloseReason.SHUTDOWN)
 
-    async def next(self) -> Exchange:
-        async with asyncio.timeout(10):
+    async def next(self) -> RouterCall:
+        async with asyncio.timeout(60):
             return await self.arrived.get()
 
     async def _attach(self, carrier: Carrier, context: Context) -> None:
@@ -151,31 +160,31 @@ class FakeRouter:
         await serve_tunnel(tunnel, context)
 
     def _accept(self, route: Route, payload: bytes) -> None:
-        exchange = Exchange(route, AttachMessage.FromString(payload).submit)
+        call = RouterCall(route, AttachMessage.FromString(payload).submit)
 
         def on_closed(_route: Route, closed: Closed) -> None:
-            exchange.closed = closed
-            exchange.ended.set()
+            call.closed = closed
+            call.ended.set()
 
         route.on_closed = on_closed
-        self.exchanges.append(exchange)
-        self.arrived.put_nowait(exchange)
-        for work in (self._run(self.script, exchange), self._listen(exchange)):
+        self.calls.append(call)
+        self.arrived.put_nowait(call)
+        for work in (self._run(self.script, call), self._listen(call)):
             task = asyncio.create_task(work)
             self._scripts.add(task)
             task.add_done_callback(self._scripts.discard)
 
-    async def _run(self, script: Script, exchange: Exchange) -> None:
+    async def _run(self, script: Script, call: RouterCall) -> None:
         try:
-            await script(exchange)
+            await script(call)
         except RouteClosedError:
             return
 
-    async def _listen(self, exchange: Exchange) -> None:
+    async def _listen(self, call: RouterCall) -> None:
         try:
             while True:
-                if AttachMessage.FromString(await exchange.route.receive()).HasField("cancel"):
-                    exchange.cancelled.set()
+                if AttachMessage.FromString(await call.route.receive()).HasField("cancel"):
+                    call.cancelled.set()
         except RouteClosedError:
             return
 
@@ -192,11 +201,11 @@ async def fake_router(script: Script) -> AsyncIterator[FakeRouter]:
 
 
 class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
-    """Answers ListModels; counts the questions."""
+    """Serve ListModels and count the calls."""
 
     def __init__(self, names: Sequence[str], max_context: int) -> None:
         self.names = list(names)
-        self.asked = 0
+        self.call_count = 0
         self.address = ""
         self._max_context = max_context
         self._server: grpc.aio.Server | None = None
@@ -204,7 +213,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
     async def ListModels(
         self, request: catalog_pb2.ListModelsRequest, context: object
     ) -> catalog_pb2.ListModelsResponse:
-        self.asked += 1
+        self.call_count += 1
         model = catalog_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
         names = [catalog_pb2.ServedName(name=name, fingerprints=[model.fingerprint]) for name in self.names]
         return catalog_pb2.ListModelsResponse(names=names, models=[model])

@@ -1,4 +1,4 @@
-"""Streaming text against the whole decode."""
+"""Incremental detokenization and stop handling match decoding the whole output at once."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models
 
-from services.ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError, text_of
-from services.ingress.text.output import ChoiceText
+from services.ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError
+from services.ingress.text.output import OutputText
 from services.ingress.text.stop_strings import StopMatcher
-from tests.services.ingress.models import END, byte_fallback, byte_level
+from tests.services.ingress.support.models import END, byte_fallback, byte_level, decode
 
 BYTE_LEVEL, BYTE_FALLBACK = byte_level(), byte_fallback()
 TABLES = {"byte level": TokenBytes(BYTE_LEVEL), "byte fallback": TokenBytes(BYTE_FALLBACK)}
@@ -24,12 +24,12 @@ def streamed(table: TokenBytes, ids: list[int]) -> list[str]:
 
 
 @given(any_ids)
-def test_byte_level_stream_is_the_library_decode_of_any_ids(ids: list[int]) -> None:
+def test_byte_level_stream_matches_the_library(ids: list[int]) -> None:
     assert "".join(streamed(TABLES["byte level"], ids)) == BYTE_LEVEL.decode(ids, skip_special_tokens=True)
 
 
 @given(texts)
-def test_byte_fallback_stream_is_the_library_decode_of_texts(text: str) -> None:
+def test_byte_fallback_stream_matches_the_library(text: str) -> None:
     ids = BYTE_FALLBACK.encode(text, add_special_tokens=False).ids
     assert "".join(streamed(TABLES["byte fallback"], ids)) == BYTE_FALLBACK.decode(ids) == text
 
@@ -38,11 +38,11 @@ def test_byte_fallback_stream_is_the_library_decode_of_texts(text: str) -> None:
 def test_stream_equals_whole_text_for_any_ids(ids: list[int]) -> None:
     for table in TABLES.values():
         ids = [token % 290 for token in ids]
-        assert "".join(streamed(table, ids)) == text_of(table, ids)
+        assert "".join(streamed(table, ids)) == decode(table, ids)
 
 
 @given(texts)
-def test_no_piece_ever_holds_a_broken_character(text: str) -> None:
+def test_no_piece_contains_a_partial_character(text: str) -> None:
     for tokenizer, table in ((BYTE_LEVEL, TABLES["byte level"]), (BYTE_FALLBACK, TABLES["byte fallback"])):
         ids = tokenizer.encode(text, add_special_tokens=False).ids
         assert not any("\ufffd" in piece for piece in streamed(table, ids))
@@ -57,7 +57,7 @@ def test_special_tokens_and_unknown_ids_have_no_text() -> None:
     assert streamed(TABLES["byte level"], [END, 10**6]) == ["", "", ""]
 
 
-def test_other_decoders_are_refused() -> None:
+def test_unsupported_decoders_are_rejected() -> None:
     tokenizer = Tokenizer(models.WordLevel({"a": 0}, unk_token="a"))
     for decoder in (None, decoders.WordPiece(), decoders.Sequence([decoders.Replace("x", "y"), decoders.Fuse()])):
         if decoder is not None:
@@ -67,7 +67,7 @@ def test_other_decoders_are_refused() -> None:
 
 
 def reference_cut(text: str, stops: list[str]) -> str:
-    """Character by character: the first at which a stop string is complete; cut where the longest such one begins."""
+    """Cut `text` before the stop string that ends first, using brute force."""
     for end in range(1, len(text) + 1):
         hits = [end - len(stop) for stop in stops if text[:end].endswith(stop)]
         if hits:
@@ -75,23 +75,23 @@ def reference_cut(text: str, stops: list[str]) -> str:
     return text
 
 
-few = st.text(alphabet="ab", min_size=1, max_size=4)
+stop_strings = st.text(alphabet="ab", min_size=1, max_size=4)
 
 
-@given(st.lists(st.text(alphabet="ab", max_size=5), max_size=12), st.lists(few, min_size=1, max_size=4))
+@given(st.lists(st.text(alphabet="ab", max_size=5), max_size=12), st.lists(stop_strings, min_size=1, max_size=4))
 def test_stop_strings_do_not_depend_on_how_text_is_divided(pieces: list[str], stops: list[str]) -> None:
     matcher = StopMatcher(stops)
-    shown, whole = "", "".join(pieces)
+    emitted, whole = "", "".join(pieces)
     for piece in pieces:
-        shown += matcher.feed(piece)
-        # Nothing is shown that a stop string may still take back, and nothing else is held back.
-        assert reference_cut(whole, stops).startswith(shown)
-    shown += matcher.finish()
-    assert shown == reference_cut(whole, stops)
+        emitted += matcher.feed(piece)
+        # Emitted text must never turn out to be part of a stop string.
+        assert reference_cut(whole, stops).startswith(emitted)
+    emitted += matcher.finish()
+    assert emitted == reference_cut(whole, stops)
     assert (matcher.matched is not None) == (reference_cut(whole, stops) != whole)
 
 
-def test_held_back_text_is_no_more_than_needed() -> None:
+def test_only_a_possible_stop_prefix_is_buffered() -> None:
     matcher = StopMatcher(["\n\nUser:"])
     assert matcher.feed("Hi") == "Hi"
     assert matcher.feed("\n") == ""
@@ -106,24 +106,24 @@ def test_choice_counts_up_to_the_token_that_completes_the_stop(
 ) -> None:
     table = TABLES["byte fallback"]
     ids = BYTE_FALLBACK.encode(text, add_special_tokens=False).ids
-    choice, at, shown = ChoiceText(table, stops, [END]), 0, ""
-    while at < len(ids):
+    output, position, emitted = OutputText(table, stops, [END]), 0, ""
+    while position < len(ids):
         step = data.draw(st.integers(1, 5))
-        shown += choice.feed(ids[at : at + step])
-        at += step
-    shown += choice.finish()
-    assert shown == choice.text == reference_cut(text, stops)
-    if choice.stop_string is not None:
-        count = len(choice.ids)
-        assert any(stop in text_of(table, ids[:count]) for stop in stops)
-        assert not any(stop in text_of(table, ids[: count - 1]) for stop in stops)
-        assert choice.finish_reason == "stop"
+        emitted += output.feed(ids[position : position + step])
+        position += step
+    emitted += output.finish()
+    assert emitted == output.text == reference_cut(text, stops)
+    if output.stop_string is not None:
+        count = len(output.ids)
+        assert any(stop in decode(table, ids[:count]) for stop in stops)
+        assert not any(stop in decode(table, ids[: count - 1]) for stop in stops)
+        assert output.finish_reason == "stop"
     else:
-        assert choice.ids == ids
+        assert output.ids == ids
 
 
-def test_stop_token_is_counted_and_not_shown() -> None:
-    choice = ChoiceText(TABLES["byte level"], [], [END, 100])
-    assert choice.feed([50, 100, 51]) != ""
-    assert choice.ids == [50, 100]
-    assert choice.finish_reason == "stop"
+def test_stop_token_is_counted_but_not_emitted() -> None:
+    output = OutputText(TABLES["byte level"], [], [END, 100])
+    assert output.feed([50, 100, 51]) != ""
+    assert output.ids == [50, 100]
+    assert output.finish_reason == "stop"

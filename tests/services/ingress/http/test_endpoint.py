@@ -1,0 +1,163 @@
+"""Disconnects, slow readers and shutdown end a request cleanly and release its resources."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from libs.tunnel import CloseReason
+from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
+from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.models import byte_level
+
+TEXT = "the quick brown fox jumps over the lazy dog"
+TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
+BODY = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("delivered", [0, 5, len(TOKENS)])
+async def test_disconnect_cancels_the_request(folder: Path, delivered: int, stream: bool) -> None:
+    async with running(folder, stalls_after(TOKENS[:delivered])) as harness:
+        reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
+        body = json.dumps(BODY | {"stream": stream, "max_tokens": len(TOKENS) + 1}).encode()
+        head = f"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-length: {len(body)}\r\n\r\n"
+        writer.write(head.encode() + body)
+        call = await harness.router.next()
+        if stream and delivered:
+            received = b""
+            while len(b"".join(re.findall(rb'"content":"(.*?)"', received))) < delivered:
+                received += await asyncio.wait_for(reader.read(65_536), 60)
+        writer.close()
+        async with asyncio.timeout(60):
+            await call.ended.wait()
+        assert call.cancelled.is_set()
+        assert call.closed is not None
+        assert call.closed.reason is CloseReason.CANCELLED
+        await harness.wait_idle()
+        assert harness.ingress.api.metrics.counters.disconnects == 1
+        assert harness.ingress.api.token_cache.size_bytes == 0
+
+
+async def test_disconnect_while_waiting_for_a_router(folder: Path) -> None:
+    async with running(folder, router_wait_s=60) as harness:
+        task = asyncio.create_task(harness.chat())
+        await eventually(lambda: harness.ingress.api.router_client.counters.active == 1, "waiting")
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await harness.wait_idle()
+
+
+def raw_request(harness: Harness, **fields: Any) -> socket.socket:
+    """Send a streaming request from a socket that the caller does not read."""
+    client = socket.socket()
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+    client.connect(("127.0.0.1", harness.ingress.server.port))
+    body = json.dumps(BODY | {"stream": True} | fields).encode()
+    client.sendall(
+        f"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
+    )
+    client.setblocking(False)
+    return client
+
+
+async def flood(call: RouterCall) -> None:
+    """Send tokens until the route closes, overflowing all socket buffers."""
+    index = 0
+    while not call.route.closed:
+        for _ in range(200):
+            call.tokens([TOKENS[index % len(TOKENS)]], index)
+            index += 1
+        await asyncio.sleep(0.005)
+
+
+@pytest.mark.slow
+async def test_slow_reader_gets_an_error_event(folder: Path) -> None:
+    async with running(folder, flood, client_stall_timeout_s=60) as harness:
+        client = raw_request(harness, max_tokens=4_000)
+        call = await harness.router.next()
+        harness.router.script = generates(TOKENS)
+        async with asyncio.timeout(60):
+            while not call.ended.is_set():
+                # Other requests are unaffected.
+                assert (await harness.chat(max_tokens=len(TOKENS))).json()["choices"][0]["message"]["content"] == TEXT
+        assert call.closed is not None
+        assert call.closed.reason is CloseReason.RESOURCE_EXHAUSTED
+        loop, received = asyncio.get_running_loop(), b""
+        async with asyncio.timeout(60):
+            while not received.endswith(b"0\r\n\r\n"):
+                more = await loop.sock_recv(client, 65_536)
+                assert more, "the stream was cut without its end"
+                received += more
+        client.close()
+        assert b'"code":"slow_client"' in received
+        assert b"[DONE]" not in received
+        await harness.wait_idle()
+
+
+async def test_stalled_reader_times_out(folder: Path) -> None:
+    async def send_large_batches(call: RouterCall) -> None:
+        index = 0
+        while not call.route.closed:
+            call.tokens(TOKENS * 200, index)
+            index += len(TOKENS) * 200
+            await asyncio.sleep(0.01)
+
+    async with running(folder, send_large_batches, client_stall_timeout_s=0.3) as harness:
+        client = raw_request(harness, max_tokens=4_000)
+        call = await harness.router.next()
+        async with asyncio.timeout(60):
+            await call.ended.wait()
+        await harness.wait_idle()
+        client.close()
+
+
+async def test_running_streams_finish_at_shutdown(folder: Path) -> None:
+    async with running(folder, generates(TOKENS, pause_s=0.02)) as harness:
+        waiting = asyncio.create_task(harness.chat(stream=True, max_tokens=len(TOKENS)))
+        await harness.router.next()
+        await harness.ingress.drain(60.0)
+        events = parse_events((await waiting).text)
+        assert streamed_text(events) == TEXT
+        assert events[-1] == "[DONE]"
+        assert harness.ingress.api.not_ready_reason == "stopping"
+        with pytest.raises(OSError, match=r"."):
+            await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
+
+
+async def test_requests_fail_at_the_end_of_the_grace_period(folder: Path) -> None:
+    async with running(folder, stalls_after([])) as harness:
+        starting = asyncio.create_task(harness.start_stream())
+        (await harness.router.next()).tokens(TOKENS[:3], 0)
+        stream = await starting
+        unstreamed = asyncio.create_task(harness.chat())
+        await harness.router.next()
+        await harness.ingress.drain(1.5)
+        events = parse_events((await stream.aread()).decode())
+        assert streamed_text(events) == TEXT[:3]
+        assert events[-1]["error"]["code"] == "service_unavailable"
+        assert (await unstreamed).status_code == 503
+        await harness.wait_idle()
+
+
+async def test_concurrent_disconnects_leak_nothing(folder: Path) -> None:
+    async with running(folder, generates(TOKENS, pause_s=0.002), generates(TOKENS, pause_s=0.002)) as harness:
+
+        async def client(index: int) -> None:
+            task = asyncio.create_task(harness.chat(stream=bool(index % 2), max_tokens=len(TOKENS)))
+            if index % 3 == 0:
+                await asyncio.sleep(0.001 * (index % 40))
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            else:
+                assert (await task).status_code == 200
+
+        await asyncio.gather(*(client(index) for index in range(60)))
+        await harness.wait_idle()
+        assert all(router.calls for router in harness.routers), "requests are spread over the routers"

@@ -1,0 +1,120 @@
+"""Run a complete ingress in the test process, connected to fake routers and a fake catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from libs.service.lifecycle import Service
+from services.ingress.server import Ingress, assemble
+from services.ingress.settings import IngressSettings
+from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
+
+SECRET = "5e" * 32
+TIMEOUT_S = 60.0
+
+
+async def eventually(condition: Callable[[], bool], description: str) -> None:
+    """Poll until `condition` holds."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for: {description}"
+        await asyncio.sleep(0.005)
+
+
+@dataclass
+class Harness:
+    """A running ingress, its fake peers and an HTTP client."""
+
+    ingress: Ingress
+    service: Service
+    routers: list[FakeRouter]
+    catalog: FakeCatalog
+    http: httpx.AsyncClient
+
+    @property
+    def base_url(self) -> str:
+        return f"http://127.0.0.1:{self.ingress.server.port}"
+
+    @property
+    def router(self) -> FakeRouter:
+        return self.routers[0]
+
+    async def chat(self, text: str = "hi", **fields: Any) -> httpx.Response:
+        body = {"model": "m", "messages": [{"role": "user", "content": text}], **fields}
+        return await self.http.post("/v1/chat/completions", json=body)
+
+    async def start_stream(self, **fields: Any) -> httpx.Response:
+        """Start a streaming chat and return once its first event has been sent."""
+        body = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True, **fields}
+        return await self.http.send(self.http.build_request("POST", "/v1/chat/completions", json=body), stream=True)
+
+    async def wait_idle(self) -> None:
+        """Wait until the ingress and the routers have released the resources of all requests."""
+        api, registry = self.ingress.api, self.ingress.registry
+        await eventually(lambda: api.metrics.counters.running == api.memory.reserved_bytes == 0, "requests running")
+        assert api.router_client.counters.active == 0
+        await registry.wait_idle(TIMEOUT_S)
+        assert registry.snapshot().routes == registry.snapshot().permits == 0
+        for router in self.routers:
+            await router.registry.wait_idle(TIMEOUT_S)
+
+
+def parse_events(text: str) -> list[Any]:
+    """Parse an event stream into JSON objects and the literal `[DONE]`."""
+    payloads = [line.removeprefix("data: ") for line in text.split("\n\n") if line]
+    return [payload if payload == "[DONE]" else json.loads(payload) for payload in payloads]
+
+
+def streamed_text(events: Sequence[Any], index: int = 0) -> str:
+    """Join the text of the choice with the given index."""
+    return "".join(
+        choice["delta"].get("content", "") if "delta" in choice else choice["text"]
+        for event in events
+        if event != "[DONE]"
+        for choice in event.get("choices", [])
+        if choice["index"] == index
+    )
+
+
+@asynccontextmanager
+async def running(folder: Path, *scripts: Script, **overrides: Any) -> AsyncIterator[Harness]:
+    """Start an ingress that serves `folder` as model `m`, with one fake router per script."""
+
+    async with AsyncExitStack() as stack:
+        catalog = await stack.enter_async_context(fake_catalog())
+        routers = [await stack.enter_async_context(fake_router(script)) for script in scripts]
+        settings = IngressSettings(
+            **{
+                "listen": "127.0.0.1:0",
+                "routers": tuple(router.address for router in routers) or ("127.0.0.1:9",),
+                "catalog": catalog.address,
+                "models": (f"m={folder}",),
+                "tenant_secret": SECRET,
+                "models_refresh_s": 0.1,
+                "dns_refresh_s": 0.2,
+                "router_wait_s": TIMEOUT_S,
+                **overrides,
+            }
+        )
+        async with asyncio.TaskGroup() as tasks:
+            service = Service(settings, tasks)
+            ingress = await assemble(settings, service)
+            client = httpx.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
+            try:
+                await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
+                yield Harness(ingress, service, routers, catalog, client)
+            finally:
+                await client.aclose()
+                await ingress.drain(2.0)
+                await service._cancel_background()
+                for _, close in reversed(service._closers):
+                    await close()

@@ -1,0 +1,50 @@
+"""Run the ingress as a child process and read its log."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from tests.services.ingress.support.harness import SECRET
+from tests.support.paths import REPO_ROOT
+
+
+class IngressProcess:
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self.process = process
+        self.log: list[str] = []
+
+    async def wait_for_log(self, pattern: str) -> re.Match[str]:
+        """Read the log up to the next line that matches `pattern`."""
+        assert self.process.stderr is not None
+        async with asyncio.timeout(60):
+            while line := (await self.process.stderr.readline()).decode():
+                self.log.append(line)
+                if found := re.search(pattern, line):
+                    return found
+        raise AssertionError(f"no {pattern!r} in:\n{''.join(self.log)}")
+
+    async def wait_for_exit(self) -> int:
+        async with asyncio.timeout(60):
+            assert self.process.stderr is not None
+            self.log.append((await self.process.stderr.read()).decode())
+            return await self.process.wait()
+
+
+@asynccontextmanager
+async def start_ingress(*flags: str) -> AsyncIterator[IngressProcess]:
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("SEGUE_")}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "services.ingress", "--listen", "127.0.0.1:0", *flags,
+        cwd=REPO_ROOT, env=environ | {"SEGUE_TENANT_SECRET": SECRET}, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        yield IngressProcess(process)
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()

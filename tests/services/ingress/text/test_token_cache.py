@@ -1,0 +1,197 @@
+"""The token cache reuses generated ids across turns and never changes a prompt's text."""
+
+from __future__ import annotations
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tokenizers import AddedToken
+
+from services.ingress.text.chat_prompt import build_chat_prompt, cache_turn
+from services.ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
+from services.ingress.text.tokenizer import ModelTokenizer, _split_pattern
+from tests.services.ingress.support.models import END, byte_level, decode, write_folder
+
+SCOPE = CacheScope("a", "m")
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> ModelTokenizer:
+    return ModelTokenizer.load("m", write_folder(tmp_path_factory.mktemp("model"), byte_level()))
+
+
+def encode_unmerged(text: str) -> list[int]:
+    """Encode one id per byte, unlike the model's tokenizer, which merges `the`."""
+    tokenizer = byte_level(merges=())
+    return tokenizer.encode(text, add_special_tokens=False).ids
+
+
+def user(text: str) -> dict[str, str]:
+    return {"role": "user", "content": text}
+
+
+def assistant(text: str) -> dict[str, str]:
+    return {"role": "assistant", "content": text}
+
+
+async def test_generated_ids_are_reused_when_retokenizing_differs(model: ModelTokenizer) -> None:
+    cache = TokenCache(1 << 20, 8)
+    first = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    generated = [*encode_unmerged("the hall"), END]
+    assert cache_turn(model, cache, SCOPE, first, "the hall", generated)
+    second = await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant("the hall"), user("the end")])
+    spliced = first.ids + generated[:-1]
+    assert second.ids[: len(spliced)] == spliced
+    assert second.spliced_tokens == len(spliced)
+    assert second.ids[len(spliced)] == END
+    # Retokenizing gives different ids for the same text.
+    retokenized = await model.encode(second.text)
+    assert second.ids != retokenized
+    assert decode(model.token_bytes, second.ids) == decode(model.token_bytes, retokenized)
+
+
+async def test_each_turn_builds_on_the_one_before(model: ModelTokenizer) -> None:
+    cache = TokenCache(1 << 20, 8)
+    messages: list[dict[str, str]] = []
+    expected: list[int] = []
+    for turn in range(5):
+        messages.append(user(f"question {turn}"))
+        prompt = await build_chat_prompt(model, cache, SCOPE, messages)
+        assert prompt.ids[: len(expected)] == expected
+        assert (prompt.spliced_tokens > 0) == (turn > 0)
+        reply = encode_unmerged(f"the answer {turn}")
+        cache_turn(model, cache, SCOPE, prompt, f"the answer {turn}", [*reply, END])
+        messages.append(assistant(f"the answer {turn}"))
+        expected = [*prompt.ids, *reply]
+    # A conversation that forks at an earlier turn reuses that turn's ids.
+    fork = await build_chat_prompt(model, cache, SCOPE, [*messages[:2], user("another")])
+    assert 0 < fork.spliced_tokens < len(expected)
+    assert fork.ids[: fork.spliced_tokens] == expected[: fork.spliced_tokens]
+
+
+async def test_tenants_and_models_share_nothing(model: ModelTokenizer) -> None:
+    cache = TokenCache(1 << 20, 8)
+    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    cache_turn(model, cache, SCOPE, prompt, "the hall", encode_unmerged("the hall"))
+    chat = [user("hi"), assistant("the hall"), user("x")]
+    assert (await build_chat_prompt(model, cache, SCOPE, chat)).spliced_tokens > 0
+    for other in (CacheScope("b", "m"), CacheScope("a", "n")):
+        assert (await build_chat_prompt(model, cache, other, chat)).spliced_tokens == 0
+
+
+@pytest.mark.parametrize(
+    ("reply", "generated", "found"),
+    [
+        ("the hall\n", "the hall\n", "the hall"),  # the template trims: the last token is left out
+        (" the hall", " the hall", None),  # trimmed in front: no ids have that text
+        ("the ha", "the hall", "the ha"),  # cut by a stop string between two tokens
+        ("", "", ""),
+        ("changed", "the hall", None),  # not what was generated
+    ],
+)
+async def test_trimmed_reply_keeps_the_prompt_text_exact(
+    model: ModelTokenizer, reply: str, generated: str, found: str | None
+) -> None:
+    cache = TokenCache(1 << 20, 8)
+    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    cache_turn(model, cache, SCOPE, prompt, reply, encode_unmerged(generated))
+    next_turn = await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant(reply), user("x")])
+    assert next_turn.spliced_tokens == (0 if found is None else len(prompt.ids) + len(encode_unmerged(found)))
+    assert decode(model.token_bytes, next_turn.ids) == decode(model.token_bytes, await model.encode(next_turn.text))
+
+
+async def test_edited_reply_is_a_miss(model: ModelTokenizer) -> None:
+    cache = TokenCache(1 << 20, 8)
+    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    cache_turn(model, cache, SCOPE, prompt, "the hall", encode_unmerged("the hall"))
+    for edited in ("the halls", "the hal", "The hall"):
+        assert (
+            await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant(edited), user("x")])
+        ).spliced_tokens == 0
+
+
+async def test_reply_with_a_special_token_is_not_cached(model: ModelTokenizer) -> None:
+    cache = TokenCache(1 << 20, 8)
+    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    # The rendered reply lacks `<pad>`, so ids that contain it do not match the text.
+    assert not cache_turn(
+        model, cache, SCOPE, prompt, "the hall", [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
+    )
+
+
+pieces = st.sampled_from(
+    ["<start_of_turn>", "<end_of_turn>", "<eos>", "the", " ", "hall", "\n", "é", "<", "end_of_turn>"]
+)
+
+
+@given(st.lists(pieces, max_size=12))
+def test_splitting_at_a_split_point_preserves_ids(parts: list[str]) -> None:
+    tokenizer = byte_level()
+    text = "".join(parts)
+
+    pattern = _split_pattern(list(tokenizer.get_added_tokens_decoder().values()))
+    assert isinstance(pattern, re.Pattern)
+    whole = tokenizer.encode(text, add_special_tokens=False).ids
+    for match in pattern.finditer(text):
+        left = tokenizer.encode(text[: match.start()], add_special_tokens=False).ids
+        right = tokenizer.encode(text[match.start() :], add_special_tokens=False).ids
+        assert left + right == whole
+
+
+def test_context_dependent_special_tokens_are_not_split_points() -> None:
+
+    def token(content: str, **traits: bool) -> AddedToken:
+        return AddedToken(content, **({"special": True, "normalized": False} | traits))
+
+    assert (
+        _split_pattern([token("<a>", lstrip=True), token("<b>", normalized=True), token("<c>", single_word=True)])
+        is None
+    )
+    assert _split_pattern([token("<a>"), token("x<", special=False)]) is None  # `x<` ends with the beginning of `<a>`
+    assert _split_pattern([token("<a>"), token("x<a>y", special=False)]) is None  # `<a>` inside another
+    kept = _split_pattern([token("<a>"), token("</a>")])
+    assert kept is not None
+    assert kept.findall("<a></a>") == ["<a>", "</a>"]
+
+
+def test_size_is_bounded_and_leaves_are_evicted_first(model: ModelTokenizer) -> None:
+    limit, cache, rng = 6_000, TokenCache(6_000, 3), random.Random(7)
+    kept: dict[CacheScope, list[tuple[str, list[int], CacheEntry]]] = {}
+    for _ in range(900):
+        scope = CacheScope(f"tenant {3 if rng.random() < 0.01 else rng.randrange(3)}", "m")
+        # Continue an earlier turn, which may have been evicted, or start a new chat.
+        text, ids, parent = "<bos>", [2], None
+        if kept.get(scope) and rng.random() < 0.8:
+            text, ids, parent = rng.choice(kept[scope])
+        part = f"<end_of_turn>{rng.randrange(3)}"
+        found = cache.longest_prefix(scope, text + part, model.split_pattern)
+        if found is not None:
+            assert found.ids == ids[: len(found.ids)]  # Eviction never corrupts a hit.
+            assert text.startswith(text[: found.length])
+        text, ids = text + part, [*ids, *encode_unmerged(part)]
+        cache.put(scope, text, ids, parent)
+        again = cache.longest_prefix(scope, text + "<end_of_turn>", model.split_pattern)
+        if again is not None and again.length == len(text):
+            assert again.ids == ids
+            kept.setdefault(scope, []).append((text, ids, again.entry))
+        for table in cache._tables.values():
+            assert table.size_bytes == sum(entry.size_bytes for entry in table.entries.values()) <= limit
+            for entry in table.entries.values():
+                assert entry.parent is None or table.entries[entry.parent.digest] is entry.parent
+        assert len(cache._tables) <= 3
+    assert 0 < cache.size_bytes <= 3 * limit
+
+
+def test_zero_capacity_disables_the_cache(model: ModelTokenizer) -> None:
+    cache = TokenCache(0, 2)
+    cache.put(SCOPE, "a", [1], None)
+    assert cache.size_bytes == 0
+    assert cache.longest_prefix(SCOPE, "a<end_of_turn>", model.split_pattern) is None
+
+
+def test_max_context_is_read_from_the_configuration(tmp_path: Path) -> None:
+    assert ModelTokenizer.load("m", write_folder(tmp_path, byte_level())).max_context == 4_096

@@ -1,0 +1,206 @@
+"""Failover between routers keeps a stream intact and leaks nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from libs.contracts.segue.v1.common_pb2 import FinishReason
+from libs.contracts.segue.v1.router_pb2 import CompletedDelivery, TokensDelivery
+from libs.tunnel import CloseReason
+from tests.services.ingress.support.fakes import VARIANT, RouterCall, generates, stalls_after
+from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
+from tests.services.ingress.support.models import END, byte_level
+
+TEXT = "the quick brown fox jumps over the lazy dog"
+TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
+
+
+@pytest.mark.parametrize("count", [0, 1, 20, len(TOKENS) - 1])
+@pytest.mark.parametrize("graceful", [False, True])
+async def test_stream_resumes_on_another_router(folder: Path, count: int, graceful: bool) -> None:
+    async with running(folder, stalls_after([]), stalls_after([])) as harness:
+        fields = {"stream_options": {"include_usage": True}, "max_tokens": len(TOKENS), "seed": 9}
+        stream = asyncio.create_task(harness.start_stream(**fields))
+        await eventually(lambda: any(router.calls for router in harness.routers), "request submitted")
+        survivor, victim = sorted(harness.routers, key=lambda router: len(router.calls))
+        survivor.script = generates(TOKENS)
+        if count:
+            victim.calls[0].tokens(TOKENS[:count], 0)
+            await stream
+        if graceful:
+            victim.shut_down()
+        else:
+            await victim.kill()
+        events = parse_events((await (await stream).aread()).decode())
+        assert events[-1] == "[DONE]"
+        assert streamed_text(events) == TEXT
+        assert events[-2]["usage"]["completion_tokens"] == len(TOKENS)
+        assert events[-2]["segue"]["routers"] == 2
+        (first,), (second,) = victim.calls, survivor.calls
+        assert second.submit.delivered == count
+        assert (first.submit.fingerprint, second.submit.fingerprint) == ("", VARIANT if count else "")
+        sent, resubmitted = first.submit.request, second.submit.request
+        assert list(resubmitted.tokens) == list(sent.tokens) + TOKENS[:count]
+        assert resubmitted.output_start == sent.output_start == len(sent.tokens)
+        assert resubmitted.max_new_tokens == len(TOKENS) - count
+        assert resubmitted.deadline_ms <= sent.deadline_ms
+        for request in (sent, resubmitted):
+            request.ClearField("tokens")
+            request.ClearField("deadline_ms")
+            request.ClearField("max_new_tokens")
+        assert sent == resubmitted
+        await eventually(lambda: harness.ingress.registry.snapshot().routes == 0, "routes")
+
+
+async def test_stream_resumes_on_the_restarted_router(folder: Path) -> None:
+    async with running(folder, stalls_after([])) as harness:
+        starting = asyncio.create_task(harness.start_stream(max_tokens=len(TOKENS)))
+        (await harness.router.next()).tokens(TOKENS[:7], 0)
+        stream = await starting
+        await harness.router.kill()
+        await eventually(lambda: harness.ingress.tunnels.counters.up == 0, "router lost")
+        port = int(harness.router.address.rpartition(":")[2])
+        harness.router.script = generates(TOKENS)
+        await harness.router.start(port)
+        assert streamed_text(parse_events((await stream.aread()).decode())) == TEXT
+        assert harness.router.calls[1].submit.delivered == 7
+        assert harness.ingress.api.router_client.counters.resubmissions == 1
+        await harness.wait_idle()
+
+
+@pytest.mark.parametrize(("tokens", "reason"), [(TOKENS, "length"), ([*TOKENS[:-1], END], "stop")])
+async def test_a_router_lost_after_the_last_token_changes_nothing(folder: Path, tokens: list[int], reason: str) -> None:
+    async def script(call: RouterCall) -> None:
+        call.tokens(tokens, 0)
+        await asyncio.sleep(0.05)
+        call.route.close(CloseReason.SHUTDOWN)
+
+    async with running(folder, script) as harness:
+        response = (await harness.chat(max_tokens=len(tokens))).json()
+        assert response["choices"][0]["finish_reason"] == reason
+        assert response["usage"]["completion_tokens"] == len(tokens)
+        assert len(harness.router.calls) == 1
+        await harness.wait_idle()
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_failovers_are_limited(folder: Path, stream: bool) -> None:
+    async def script(call: RouterCall) -> None:
+        index = call.submit.delivered
+        call.tokens([TOKENS[index]], index)
+        call.route.close(CloseReason.RETIRED)
+
+    async with running(folder, script, max_router_losses=3) as harness:
+        response = await harness.chat(stream=stream)
+        assert len(harness.router.calls) == 4
+        assert [call.submit.delivered for call in harness.router.calls] == [0, 1, 2, 3]
+        if stream:
+            events = parse_events(response.text)
+            assert streamed_text(events) == TEXT[:4]
+            assert "[DONE]" not in events
+            assert events[-1]["error"]["code"] == "service_unavailable"
+        else:
+            assert response.status_code == 503
+        await harness.wait_idle()
+
+
+async def test_failover_avoids_the_failed_router(folder: Path) -> None:
+
+    async def script(call: RouterCall) -> None:
+        if call.submit.delivered == 0:
+            call.tokens(TOKENS[:1], 0)
+            await asyncio.sleep(0.02)
+            harness.ingress.tunnels._round_robin += 1  # Plain round robin would now pick this router again.
+            call.route.close(CloseReason.RETIRED)
+        else:
+            await generates(TOKENS)(call)
+
+    async with running(folder, script, script) as harness:
+        for _ in range(4):
+            assert (await harness.chat(max_tokens=len(TOKENS))).status_code == 200
+        for router in harness.routers:
+            assert len(router.calls) == len({call.id for call in router.calls}) == 4
+
+
+async def test_full_router_gives_429(folder: Path) -> None:
+    async def full(call: RouterCall) -> None:
+        call.route.close(CloseReason.RESOURCE_EXHAUSTED)
+
+    async with running(folder, full) as harness:
+        response = await harness.chat()
+        assert (response.status_code, response.json()["error"]["code"]) == (429, "overloaded")
+        assert response.headers["retry-after"] == "1"
+        assert len(harness.router.calls) == 1
+        await harness.wait_idle()
+
+
+async def test_resuming_stream_retries_a_full_router(folder: Path) -> None:
+    refused: list[RouterCall] = []
+
+    async def script(call: RouterCall) -> None:
+        if not call.submit.delivered:
+            call.tokens(TOKENS[:4], 0)
+            call.route.close(CloseReason.DONE)
+        elif len(refused) < 3:
+            refused.append(call)
+            call.route.close(CloseReason.RESOURCE_EXHAUSTED)
+        else:
+            await generates(TOKENS)(call)
+
+    async with running(folder, script, max_router_losses=1) as harness:
+        response = await harness.chat()
+        assert response.status_code == 200, response.text
+        assert response.json()["choices"][0]["message"]["content"] == TEXT
+        assert [call.submit.delivered for call in refused] == [4, 4, 4]
+        assert harness.ingress.api.router_client.counters.slow_clients == 0
+        await harness.wait_idle()
+
+
+async def test_duplicates_are_dropped_and_a_gap_causes_resubmission(folder: Path) -> None:
+    async def script(call: RouterCall) -> None:
+        if call.submit.delivered == 0:
+            call.tokens(TOKENS[:4], 0)
+            call.tokens(TOKENS[2:6], 2)  # Two duplicates.
+            call.tokens(TOKENS[:3], 0)  # Three duplicates.
+            call.tokens(TOKENS[9:], 9)  # A gap forces a resubmission.
+            await asyncio.sleep(60)
+        await generates(TOKENS)(call)
+
+    async with running(folder, script) as harness:
+        response = (await harness.chat(max_tokens=len(TOKENS))).json()
+        assert response["choices"][0]["message"]["content"] == TEXT
+        assert [call.submit.delivered for call in harness.router.calls] == [0, 6]
+        assert harness.ingress.api.router_client.counters.duplicate_tokens == 5
+        await harness.wait_idle()
+
+
+async def test_usage_comes_from_the_first_router(folder: Path) -> None:
+    async def script(call: RouterCall) -> None:
+        if call.submit.delivered == 0:
+            call.tokens(TOKENS[:3], 0)
+            await asyncio.sleep(0.02)
+            call.route.close(CloseReason.SHUTDOWN)
+            return
+        resumed = call.usage(3)
+        resumed.cached_tokens = 1
+        call.send(tokens=TokensDelivery(index=3, tokens=TOKENS[3:], usage=resumed))
+        call.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_LENGTH, usage=resumed))
+
+    async with running(folder, script) as harness:
+        usage = (await harness.chat(max_tokens=len(TOKENS))).json()["usage"]
+        assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"] // 4 * 2
+
+
+async def test_cached_tokens_never_exceed_the_prompt(folder: Path) -> None:
+    async def script(call: RouterCall) -> None:
+        usage = call.usage(0)
+        usage.cached_tokens = 10**6
+        call.send(completed=CompletedDelivery(finish_reason=FinishReason.FINISH_REASON_STOP, usage=usage))
+
+    async with running(folder, script) as harness:
+        usage = (await harness.chat()).json()["usage"]
+        assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"]
+        assert usage["completion_tokens"] == 0

@@ -1,0 +1,121 @@
+"""Discovery of routers through DNS, load balancing and redialing."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from typing import Any
+
+import grpc
+import pytest
+
+from libs.backoff import Backoff
+from libs.service.channel import open_channel
+from libs.service.transport import Transport
+from libs.tunnel import Registry
+from services.ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
+from tests.services.ingress.support.fakes import fake_router, generates
+from tests.services.ingress.support.harness import eventually
+
+
+class FakeDns:
+    """Replace the event loop's getaddrinfo with addresses that the test controls."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.addresses: list[tuple[str, int]] = []
+        self.broken = False
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._look_up)
+
+    async def _look_up(self, host: str, port: int, **_: Any) -> list[Any]:
+        assert (host, port) == ("routers.test", 7_000)
+        if self.broken:
+            raise socket.gaierror("no answer")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in self.addresses]
+
+
+def address_of(target: str) -> tuple[str, int]:
+    host, _, port = target.rpartition(":")
+    return host, int(port)
+
+
+async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with fake_router(generates([])) as router_a, fake_router(generates([])) as router_b, Registry() as registry:
+        dns = FakeDns(monkeypatch)
+        dns.addresses = [address_of(router_a.address), address_of(router_b.address)]
+        tunnels = RouterTunnels(["routers.test:7000"], Transport(), registry, dns_refresh_s=0.05)
+        running = asyncio.create_task(tunnels.run())
+        try:
+            await eventually(lambda: tunnels.counters.up == 2, "both up")
+            picked = Counter([(await tunnels.pick(1)).peer for _ in range(10)])
+            assert set(picked.values()) == {5}
+            first = await tunnels.pick(1)
+            assert first not in [await tunnels.pick(1, avoid=first) for _ in range(4)]
+
+            # Healthy tunnels survive both removal from DNS and a DNS outage.
+            dns.addresses = [address_of(router_b.address)]
+            await eventually(lambda: tunnels.counters.known == 1, "name looked up again")
+            dns.broken = True
+            await eventually(lambda: tunnels.counters.resolve_failures > 1, "name broken")
+            assert tunnels.counters.up == 2
+
+            # Only the address that is still in DNS is redialed.
+            await router_a.kill()
+            await eventually(lambda: tunnels.counters.up == 1, "one lost")
+            await router_b.kill()
+            await eventually(lambda: not tunnels.any_up, "both lost")
+            with pytest.raises(NoRouterError):
+                await tunnels.pick(0.05)
+            waiting = asyncio.create_task(tunnels.pick(60))
+            await router_b.start(address_of(router_b.address)[1])
+            await router_a.start(address_of(router_a.address)[1])
+            assert (await waiting).peer == router_b.address
+            dns.broken = False
+            dns.addresses = [address_of(router_a.address), address_of(router_b.address)]
+            await eventually(lambda: tunnels.counters.up == 2, "back in the name, back in use")
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+        assert registry.snapshot().tunnels == 0
+
+
+async def test_tls_verifies_the_configured_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
+    server_names: dict[str, str] = {}
+
+    def record_channel(target: str, transport: Transport, *, server_name: str = "") -> grpc.aio.Channel:
+        server_names[target] = server_name
+        return open_channel(target, transport, server_name=server_name)
+
+    monkeypatch.setattr("services.ingress.upstream.router_tunnels.open_channel", record_channel)
+    async with fake_router(generates([])) as router_a, fake_router(generates([])) as router_b, Registry() as registry:
+        port = address_of(router_b.address)[1]
+        tunnels = RouterTunnels([router_a.address, f"localhost:{port}"], Transport(), registry, dns_refresh_s=60)
+        running = asyncio.create_task(tunnels.run())
+        try:
+            await eventually(lambda: tunnels.counters.up == 2, "both up")
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+    assert server_names[router_a.address] == ""
+    assert server_names[f"127.0.0.1:{port}"] == "localhost"
+
+
+async def test_redials_back_off_with_full_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[float] = []
+
+    delay_s = Backoff.delay_s
+
+    def record_delay(backoff: Backoff, failures: int, _sample: float) -> float:
+        assert delay_s(backoff, failures, 0.0) == 0
+        waits.append(delay_s(backoff, failures))
+        return 0.0
+
+    monkeypatch.setattr(Backoff, "delay_s", record_delay)
+    monkeypatch.setattr("services.ingress.upstream.router_tunnels._STABLE_AFTER_S", 600)
+    async with Registry() as registry:
+        tunnels = RouterTunnels(["127.0.0.1:1"], Transport(), registry, dns_refresh_s=60)
+        running = asyncio.create_task(tunnels.run())
+        await eventually(lambda: len(waits) >= 9, "dialled again and again")
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+    assert waits[:7] == pytest.approx([0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
