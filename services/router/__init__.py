@@ -1,1 +1,11 @@
-"""The router: a thin asyncio interpreter around `libs.controller`'s router machine; see README.md."""
+"""The router service, which assigns each request to the worker with the lowest predicted time to first token.
+
+The decisions are made by the I/O-free state machine in `libs.controller.router`. This package provides its I/O.
+
+- `api` receives requests from ingresses and operators.
+- `interpreter` feeds events to the state machine and applies the effects that it returns.
+- The planner ranks the workers for a request, with model and chunk metadata from `catalog`.
+- `workers` sends offers, receives tokens and tracks heartbeats, over the tunnels that `pool` keeps open.
+
+`server` builds these components and shuts them down.
+"""

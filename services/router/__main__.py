@@ -1,4 +1,4 @@
-"""`python -m services.router`."""
+"""Run the router service with `python -m services.router`."""
 
 from libs.service.lifecycle import main
 from services.router.server import build

@@ -1,8 +1,4 @@
-"""The interpreter's one clock: monotonic time in ms, as the pure machines take it.
-
-Not the event loop's: uvloop's is in whole ms and stands still for the length of one turn, which is a tenth of a short
-request's time to first token.
-"""
+"""The clock and the task-spawning type that the router's components share."""
 
 from __future__ import annotations
 
@@ -12,9 +8,12 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
-"""Runs owned background work: `Service.spawn`. Its crash ends the service."""
+"""The type of `Service.spawn`, which starts a named background task and stops the service if the task crashes."""
 
 
 def now_ms() -> float:
-    """Since any moment."""
+    """Return monotonic time in milliseconds, the unit of the state machines.
+
+    The event loop's clock is too coarse to measure TTFT: uvloop rounds it to 1 ms and updates it once per iteration.
+    """
     return time.monotonic() * 1_000

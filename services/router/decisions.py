@@ -24,7 +24,7 @@ class Decisions:
         """One plan and what came of it."""
         decision = effect.decision
         self.newest.append(decision)
-        self._metrics.decided(decision)
+        self._metrics.record_decision(decision)
         self._batches.add(decision)
         last = decision.attempts[-1]
         chosen = decision.ranked[last.choice].candidate

@@ -1,22 +1,14 @@
-"""The interpreter of the router machine: events in, effects obeyed in order, nothing awaited.
+"""Connect the router's state machine to real I/O and timers.
 
-Everything happens in plain synchronous calls on the event loop: `feed` hands an event to the machine and obeys its
-effects before it returns. An event that arises while effects are being obeyed (an offer that could not be sent) waits
-its turn behind them, so that the order the machine asked for is the order things happen in. What takes time is started
-here and reports back as another event: a plan, an offer's route, a timer.
-
-An exception in here means that interpreter or machine broke the contract; the process ends (and is restarted) rather than
-going on with a state nobody has thought through.
-
-An offer's timer measures its worker. If this loop is late when it fires, answers may lie unread: what the loop was late
-by is given to the worker on top, in all as much again as it had.
+`RouterMachine` takes an event (a request arrived, a worker replied) and returns effects (send an offer, deliver
+tokens). The interpreter applies them in order and never awaits. Slow work, such as planning or opening a stream to a
+worker, runs in a background task and reports back with another event.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.inbox import Inbox
@@ -36,114 +28,136 @@ from libs.controller.router.effects import (
 )
 from libs.controller.router.events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
 from libs.controller.router.machine import RouterMachine
+from libs.controller.routing.fleet import Fleet
+from services.router.api.requests import ActiveRequests
 from services.router.clock import now_ms
+from services.router.decisions import Decisions
+from services.router.metrics import RouterMetrics
+from services.router.planner import Planner
+from services.router.workers.assignments import Assignments
 
-_LATE_S = 0.02
-"""By which a loop that is not busy may be late."""
+_NORMAL_TIMER_LAG_S = 0.02
 
 
-@dataclass(frozen=True)
-class Ports:
-    """Who obeys which effect. None of them awaits or raises what the outside could cause."""
+class EventBus:
+    """Carry events synchronously from the router's components to the interpreter.
 
-    plan: Callable[[PlanRequested], None]
-    offer: Callable[[SendOffer], None]
-    cancel: Callable[[SendCancel], None]
-    close: Callable[[CloseRoute], None]
-    deliver: Callable[[Deliver], None]
-    record: Callable[[RecordDecision], None]
-    account: Callable[[LoadAssumed | OfferAccepted | LoadReleased | AttemptMeasured], None]
+    The interpreter calls the components and they report back with events. They depend on this bus rather than on the
+    interpreter, so they can be constructed first.
+    """
+
+    def __init__(self) -> None:
+        self._subscribers: list[Callable[[RouterEvent], None]] = []
+
+    def subscribe(self, subscriber: Callable[[RouterEvent], None]) -> None:
+        self._subscribers.append(subscriber)
+
+    def publish(self, event: RouterEvent) -> None:
+        for subscriber in self._subscribers:
+            subscriber(event)
 
 
 class Interpreter:
-    """See the module. `crashed` is told of a broken contract, once."""
+    """Feed events to the state machine and dispatch each effect to the component that performs it.
 
-    def __init__(self, machine: RouterMachine, crashed: Callable[[BaseException], None]) -> None:
+    An exception here is a bug that may have left the state inconsistent. The interpreter then stops for good and calls
+    `on_crash`, which shuts the process down.
+    """
+
+    def __init__(
+        self,
+        machine: RouterMachine,
+        events: EventBus,
+        *,
+        planner: Planner,
+        assignments: Assignments,
+        requests: ActiveRequests,
+        decisions: Decisions,
+        fleet: Fleet,
+        metrics: RouterMetrics,
+        on_crash: Callable[[BaseException], None],
+    ) -> None:
         self.machine = machine
-        self.ports: Ports | None = None
-        self._crashed = crashed
+        self.stopped = False
+        self._planner = planner
+        self._assignments = assignments
+        self._requests = requests
+        self._decisions = decisions
+        self._fleet = fleet
+        self._metrics = metrics
+        self._on_crash = on_crash
         self._inbox = Inbox(self._handle)
         self._timers: dict[TimerId, asyncio.TimerHandle] = {}
-        self._stopped = False
+        events.subscribe(self.feed)
 
     @property
-    def timers(self) -> int:
-        """Timers that run."""
+    def pending_timers(self) -> int:
         return len(self._timers)
 
-    @property
-    def stopped(self) -> bool:
-        """Whether nothing is handled any more."""
-        return self._stopped
-
     def feed(self, event: RouterEvent) -> None:
-        """Lets the machine handle the event and obeys it; from within an effect, afterwards."""
-        if self._stopped:
-            return
-        self._inbox.feed(event)
-
-    def _handle(self, event: RouterEvent) -> None:
-        try:
-            for effect in self.machine.handle(event, now_ms()):
-                self._obey(effect)
-        except BaseException as error:
-            self.stop()
-            self._crashed(error)
-            raise
+        """Handle `event` now or, if called while effects are being applied, right after those effects."""
+        if not self.stopped:
+            self._inbox.feed(event)
 
     def stop(self) -> None:
-        """The end: no event changes anything any more, no timer fires."""
-        self._stopped = True
+        """Cancel all timers and ignore further events."""
+        self.stopped = True
         self._inbox.clear()
         for handle in self._timers.values():
             handle.cancel()
         self._timers.clear()
 
-    def _obey(self, effect: RouterEffect) -> None:
-        ports = self.ports
-        assert ports is not None, "the interpreter is fed before it is connected"
+    def _handle(self, event: RouterEvent) -> None:
+        try:
+            for effect in self.machine.handle(event, now_ms()):
+                self._apply(effect)
+        except BaseException as error:
+            self.stop()
+            self._on_crash(error)
+            raise
+
+    def _apply(self, effect: RouterEffect) -> None:
         match effect:
             case PlanRequested():
-                ports.plan(effect)
+                self._planner.plan(effect)
             case SendOffer():
-                ports.offer(effect)
+                self._metrics.record_offer(is_resume=self._requests.is_resume(effect.offer.request))
+                self._assignments.offer(effect)
             case SendCancel():
-                ports.cancel(effect)
+                self._assignments.cancel(effect)
             case CloseRoute():
-                ports.close(effect)
+                self._assignments.close(effect)
             case Deliver():
-                ports.deliver(effect)
+                self._requests.deliver(effect)
             case RecordDecision():
-                ports.record(effect)
+                self._decisions.record(effect)
             case SetTimer():
-                self._set(effect)
+                delay_s = effect.after_ms / 1_000
+                self._cancel_timer(effect.timer)
+                self._start_timer(effect.timer, delay_s, max_extension_s=delay_s)
             case CancelTimer():
-                self._unset(effect.timer)
+                self._cancel_timer(effect.timer)
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
-                ports.account(effect)
+                self._fleet.account(effect, now_ms())
 
-    def _set(self, effect: SetTimer) -> None:
-        self._unset(effect.timer)
-        after_s = effect.after_ms / 1_000
-        self._start(effect.timer, after_s, after_s)
-
-    def _start(self, timer: TimerId, after_s: float, more_s: float) -> None:
-        """`more_s`: by which it may be prolonged."""
+    def _start_timer(self, timer: TimerId, delay_s: float, max_extension_s: float) -> None:
         loop = asyncio.get_running_loop()
-        due = loop.time() + after_s
-        self._timers[timer] = loop.call_at(due, self._fire, timer, due, more_s)
+        due = loop.time() + delay_s
+        self._timers[timer] = loop.call_at(due, self._on_timer, timer, due, max_extension_s)
 
-    def _unset(self, timer: TimerId) -> None:
+    def _cancel_timer(self, timer: TimerId) -> None:
         handle = self._timers.pop(timer, None)
         if handle is not None:
             handle.cancel()
 
-    def _fire(self, timer: TimerId, due: float, more_s: float) -> None:
+    def _on_timer(self, timer: TimerId, due: float, max_extension_s: float) -> None:
         del self._timers[timer]
         if timer.kind is TimerKind.OFFER:
-            late_s = min(more_s, asyncio.get_running_loop().time() - due)
-            if late_s > _LATE_S:
-                self._start(timer, late_s, more_s - late_s)
+            # A late timer means that this event loop was blocked, so the worker's reply may be waiting unread.
+            # Extend the timeout by the lag instead of blaming the worker.
+            extension_s = min(max_extension_s, asyncio.get_running_loop().time() - due)
+            if extension_s > _NORMAL_TIMER_LAG_S:
+                self._start_timer(timer, extension_s, max_extension_s - extension_s)
                 return
             self.feed(OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
         elif timer.kind is TimerKind.HOLD:

@@ -78,9 +78,9 @@ class Planner:
         models = await self._names.resolve(request.model)
         entries = [make_variant(model, request) for model in models]
         found = await asyncio.gather(
-            *(self._lookups.complete(entry, request, _BY_HAND_S, always=True) for entry in entries)
+            *(self._lookups.lookup(entry, request, _BY_HAND_S, force_refresh=True) for entry in entries)
         )
-        variants = tuple(one.entry for one in found)
+        variants = tuple(one.variant for one in found)
         plan = plan_request(request, variants, self._fleet, now_ms())
         return Explanation(plan, variants, min((one.revision for one in found), default=0))
 
@@ -112,16 +112,16 @@ class Planner:
         plan = self._partial(entries, effect)
         if plan is None:
             if effect.fresh:
-                asked = (self._lookups.complete(entry, request, self._budget_s) for entry in entries)
+                asked = (self._lookups.lookup(entry, request, self._budget_s) for entry in entries)
                 found = await asyncio.gather(*asked)
-                entries = [one.entry for one in found]
+                entries = [one.variant for one in found]
                 revision = max((one.revision for one in found), default=0)
             else:
-                entries = [self._lookups.remembered(entry, request) for entry in entries]
+                entries = [self._lookups.from_cache(entry, request) for entry in entries]
             ranking = time.perf_counter()
             plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid, held=effect.held)
         ended = time.perf_counter()
-        self._metrics.planned(ended - began, computed + ended - ranking)
+        self._metrics.record_plan(ended - began, computed + ended - ranking)
         plan = replace(plan, revision=revision)
         return self._uncovered.judge(effect, plan, [entry.model.fingerprint for entry in entries])
 
@@ -133,11 +133,11 @@ class Planner:
             return None
         if not any(covered(request, entry, self._fleet, now_ms(), effect.avoid) for entry in entries):
             return None
-        entries = [self._lookups.remembered(entry, request) for entry in entries]
+        entries = [self._lookups.from_cache(entry, request) for entry in entries]
         plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid)
         partial = from_residency(request, plan, effect.avoid, self._fleet.knobs)
         if partial is not None:
-            self._metrics.lookup("covered")
+            self._metrics.record_lookup("covered")
         return partial
 
     def _pinned(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:

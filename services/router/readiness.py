@@ -1,14 +1,13 @@
-"""Whether traffic should come: the tunnel pool's readiness, told to the service as it changes."""
+"""Report the router as ready exactly while its tunnel pool can reach workers."""
 
 from __future__ import annotations
 
 import asyncio
 
-from libs.pool.readiness import Readiness as PoolReadiness
-from libs.pool.readiness import ReadinessState
+from libs.pool.readiness import Readiness, ReadinessState
 from libs.service.lifecycle import Service
 
-_WHY = {
+_NOT_READY_REASONS = {
     ReadinessState.NO_MAP: "no endpoint map was received",
     ReadinessState.EMPTY_MAP: "no worker is in the endpoint map",
     ReadinessState.STARTING: "no tunnel to the workers of every cell yet",
@@ -17,36 +16,36 @@ _WHY = {
 }
 
 
-class Readiness:
-    """See the module."""
+class ReadinessReporter:
+    """Forward the pool's synchronous readiness callbacks to `/readyz` and the asynchronous gRPC health service."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._now = PoolReadiness(ReadinessState.NO_MAP)
+        self._readiness = Readiness(ReadinessState.NO_MAP)
         self._changed = asyncio.Event()
-        self._told = asyncio.Event()
+        self._reported = asyncio.Event()
 
-    def changed(self, now: PoolReadiness) -> None:
-        """The pool's word."""
-        self._now = now
+    def update(self, readiness: Readiness) -> None:
+        """Record the pool's new readiness."""
+        self._readiness = readiness
         self._changed.set()
 
-    async def told(self) -> None:
-        """Once the service has heard of it."""
-        await self._told.wait()
+    async def wait_reported(self) -> None:
+        """Wait until `run` has made its first report."""
+        await self._reported.wait()
 
     async def run(self) -> None:
-        """Tells the service, until cancelled."""
+        """Report each change until cancelled."""
         while True:
             self._changed.clear()
-            await self._service.set_ready(why_not_ready(self._now))
-            self._told.set()
+            await self._service.set_ready(_not_ready_reason(self._readiness))
+            self._reported.set()
             await self._changed.wait()
 
 
-def why_not_ready(now: PoolReadiness) -> str | None:
-    """For people; None: ready."""
-    if now.ready:
+def _not_ready_reason(readiness: Readiness) -> str | None:
+    """Return the text that `/readyz` shows, or None if the pool is ready."""
+    if readiness.ready:
         return None
-    missing = f": {', '.join(now.missing)}" if now.missing else ""
-    return f"{_WHY[now.state]}{missing}"
+    missing = f": {', '.join(readiness.missing)}" if readiness.missing else ""
+    return f"{_NOT_READY_REASONS[readiness.state]}{missing}"

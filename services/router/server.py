@@ -1,49 +1,44 @@
-"""The router, put together: start in order, serve, leave in order.
-
-Ready while the tunnel pool is: every cell of the endpoint map has a live tunnel, or as many as policy demands. At the
-end: not ready, no new requests → running ones finish within the grace → what still runs is
-handed back to its ingress by closing its tunnel → the pool shuts down, which cancels what is left there →
-decisions that still wait are appended, for at most two seconds.
-"""
+"""Build the router from its components, start it and shut it down gracefully."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 
 from libs.contracts.segue.v1 import router_pb2_grpc
 from libs.controller.catalog_facts import Endpoint
-from libs.controller.router.effects import SendOffer
 from libs.controller.router.events import CapacityFreed
 from libs.controller.router.machine import RouterMachine
 from libs.controller.router.state import Phase
 from libs.controller.routing.fact_cache import FactCache
 from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
+from libs.pool.policy import PoolPolicy
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
+from libs.service.metrics import Metrics
 from libs.tunnel import Registry, TunnelConfig
 from libs.tunnel.grpc_carrier import with_attach
-from services.router import exports
 from services.router.api import views
 from services.router.api.attach import AttachServer
-from services.router.api.requests import Requests
+from services.router.api.requests import ActiveRequests
 from services.router.api.servicer import RouterServicer
 from services.router.catalog.chunk_lookup import ChunkLookup
 from services.router.catalog.endpoint_map import EndpointMap
 from services.router.catalog.model_resolver import ModelResolver
-from services.router.clock import now_ms
 from services.router.decision_batches import DecisionBatches
 from services.router.decisions import Decisions
-from services.router.interpreter import Interpreter, Ports
+from services.router.interpreter import EventBus, Interpreter
 from services.router.metrics import RouterMetrics
 from services.router.planner import Planner
 from services.router.pool.admin import PoolAdmin
+from services.router.pool.metrics import PoolCollector
 from services.router.pool.worker_pool import WorkerPool
-from services.router.readiness import Readiness
+from services.router.readiness import ReadinessReporter
 from services.router.settings import RouterSettings
 from services.router.tracing import RequestSpans
 from services.router.uncovered import Uncovered
@@ -53,184 +48,217 @@ from services.router.workers.monitor import WorkerMonitor
 
 SERVICE = "segue.v1.Router"
 
-_POOL_WITHIN_S = 3.0
-"""Longest time at the start that the pool is waited for before the router serves without."""
-_HAND_BACK_S = 1.0
-"""Kept of the grace to close tunnels in order."""
-_APPEND_S = 2.0
-"""Longest time at the end for decisions that still wait."""
+_POOL_START_TIMEOUT_S = 3.0
+_HANDOVER_MARGIN_S = 1.0  # The end of the shutdown grace period is reserved for closing tunnels cleanly.
+_DECISION_FLUSH_TIMEOUT_S = 2.0
 
 log = get_logger(__name__)
 
 
-@dataclass(frozen=True)
 class Router:
-    """The running parts."""
+    """All components of a router, constructed in dependency order."""
 
-    interpreter: Interpreter
-    requests: Requests
-    assignments: Assignments
-    monitor: WorkerMonitor
-    workers: WorkerPool
-    attach: AttachServer
-    endpoints: EndpointMap
-    lookups: ChunkLookup
-    uncovered: Uncovered
-    direct: DirectCalls
-    decisions: Decisions
-    batches: DecisionBatches
-    spans: RequestSpans
-    servicer: RouterServicer
-    upstream: Registry
-    downstream: Registry
+    def __init__(self, settings: RouterSettings, service: Service, tunnel_config: TunnelConfig | None = None) -> None:
+        self._settings = settings
+        self._service = service
+        router_id = secrets.token_hex(8)
+        self.metrics = RouterMetrics(service.metrics.registry)
+        self.spans = RequestSpans()
+        self.readiness = ReadinessReporter(service)
+        self.machine = RouterMachine(settings.router_knobs())
+        self.events = EventBus()
+        feed, spawn = self.events.publish, service.spawn
 
-    async def drain(self, seconds: float) -> None:
-        """Ends what runs, or hands it back, within that time."""
+        # Catalog clients.
+        catalog = open_channel(settings.catalog, service.transport)
+        service.on_close("catalog", partial(catalog.close, None))
+        self.endpoints = EndpointMap(catalog, settings.catalog)
+        self.models = ModelResolver(catalog, settings.models_refresh_s, spawn, on_change=self._replan_waiting)
+        self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
+
+        # Worker connections.
+        fleet, codec = Fleet(settings.routing_knobs()), TunnelCodec()
+        self.worker_routes = Registry()
+        self.monitor = WorkerMonitor(settings.discovery_knobs(), fleet, codec, self.machine, feed)
+        self.workers = WorkerPool(
+            service.transport,
+            self.worker_routes,
+            self.monitor,
+            settings.pool,
+            router_id=router_id,
+            crashed=partial(service.stop, "the tunnel pool crashed"),
+            readiness=self.readiness.update,
+            config=tunnel_config,
+        )
+        self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
+        self.assignments = Assignments(
+            codec, fleet, self.spans, feed, self.workers.bind, self.direct_calls, spawn, self.monitor.order
+        )
+
+        # Planning and decision records.
+        self.uncovered = Uncovered(self._pool_policy, self._undrained_endpoints, self._replan_waiting, self._is_active)
+        lookup_budget_s = settings.lookup_budget_ms / 1_000
+        planner = Planner(
+            self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
+        )
+        self.batches = DecisionBatches(catalog, router_id, settings.decisions_queue, settings.decisions_interval_s)
+        self.decisions = Decisions(settings.decisions_kept, self.metrics, self.batches)
+
+        # The gRPC API.
+        self.ingress_routes = Registry(max_connections=settings.max_requests)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics)
+        self.attach = AttachServer(self.ingress_routes, self.requests, spawn, tunnel_config)
+        self.servicer = RouterServicer(
+            self.machine,
+            feed,
+            self.requests,
+            planner,
+            partial(views.list_workers_response, self.monitor.registry, fleet, self.endpoints),
+            PoolAdmin(self.workers, self.monitor, self.uncovered),
+        )
+
+        self.interpreter = Interpreter(
+            self.machine,
+            self.events,
+            planner=planner,
+            assignments=self.assignments,
+            requests=self.requests,
+            decisions=self.decisions,
+            fleet=fleet,
+            metrics=self.metrics,
+            on_crash=partial(service.stop, "the router state machine crashed"),
+        )
+
+    async def start(self) -> None:
+        """Start serving, then wait for the first endpoint map and, briefly, for tunnels to its workers.
+
+        Raises:
+            StartError: If the port is taken or the catalog stays unavailable for `catalog_wait_s`.
+        """
+        service = self._service
+        await service.enter(self.ingress_routes)
+        await service.enter(self.worker_routes)
+        await service.enter(self.workers.pool)
+        _export_metrics(self, service.metrics)
+        register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
+        service.add(self.servicer, register, SERVICE)
+        service.on_drain(self.drain)
+        service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
+        service.spawn(self.models.run(), "model refresh")
+        service.spawn(self.monitor.run(), "heartbeat timeouts")
+        service.spawn(self.batches.run(), "decision records")
+        await service.start()
+        await self.endpoints.wait_first(self._settings.catalog_wait_s)
+        if self.endpoints.endpoints:
+            await self.workers.pool.wait_ready(_POOL_START_TIMEOUT_S)
+        service.spawn(self.readiness.run(), "readiness")
+        await self.readiness.wait_reported()
+
+    async def drain(self, grace_s: float) -> None:
+        """Refuse new requests and let running ones finish. Ingresses resume those that outlast `grace_s` elsewhere."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
+        deadline = loop.time() + grace_s
         try:
             self.servicer.draining = True
             self.attach.drain()
-            # A machine that broke its contract ends nothing any more.
-            patience = 0.0 if self.interpreter.stopped else max(0.0, seconds - _HAND_BACK_S)
-            if not await self.requests.at_rest(patience):
-                log.warning("handing back what still runs", requests=len(self.requests))
+            # No request can finish after the interpreter has crashed.
+            timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _HANDOVER_MARGIN_S)
+            if not await self.requests.wait_idle(timeout_s):
+                log.warning("handing unfinished requests back to their ingresses", requests=len(self.requests))
             self.attach.close()
-            await self._close_pool(max(0.0, deadline - loop.time()))
-            await self.batches.flush(min(_APPEND_S, max(0.0, deadline - loop.time())))
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self.workers.pool.shutdown(0.0)
+            await self.batches.flush(min(_DECISION_FLUSH_TIMEOUT_S, max(0.0, deadline - loop.time())))
         finally:
             self.interpreter.stop()
 
-    async def _close_pool(self, within_s: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await self.workers.pool.shutdown(0.0)
+    def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
+        self.monitor.set_endpoints(endpoints)
+        self.workers.observe(endpoints, revision)
+        self.models.request_refresh()  # A new worker may have registered a new model variant.
+        self.uncovered.changed()
+
+    def _replan_waiting(self) -> None:
+        """Plan all queued requests again, after a change that may let them run."""
+        self.events.publish(CapacityFreed(max(1, self.machine.waiting)))
+
+    def _pool_policy(self) -> PoolPolicy:
+        return self.workers.pool.policy
+
+    def _undrained_endpoints(self) -> list[Endpoint]:
+        endpoints = self.endpoints.endpoints
+        return [endpoint for endpoint in endpoints if endpoint.address in self.workers.addresses(endpoint.worker)]
+
+    def _is_active(self, request_id: str) -> bool:
+        return self.machine.phase(request_id) is not Phase.DONE
 
 
 async def build(settings: RouterSettings, service: Service) -> None:
-    """For libs.service.lifecycle.main. Raises CatalogAbsentError."""
-    await assemble(settings, service)
+    """Start the router. This is the callback for `libs.service.lifecycle.main`."""
+    await Router(settings, service).start()
 
 
-async def assemble(settings: RouterSettings, service: Service, tunnel_config: TunnelConfig | None = None) -> Router:
-    """Builds and starts every part, and waits until it is ready. Raises CatalogAbsentError."""
-    metrics = RouterMetrics(service.metrics.registry)
-    upstream = await service.enter(Registry(max_connections=settings.max_requests))
-    downstream = await service.enter(Registry())
-    catalog = open_channel(settings.catalog, service.transport)
-    service.on_close("catalog", lambda: catalog.close(None))
+def _export_metrics(router: Router, exporter: Metrics) -> None:
+    """Register the values that Prometheus reads from the components at scrape time."""
+    metrics, machine, monitor = router.metrics, router.machine, router.monitor
+    exporter.registry.register(PoolCollector(router.workers.pool.status))
+    exporter.export("attach", router.attach.counters)
+    exporter.export("map", router.endpoints.counters)
+    exporter.export("model_names", router.models.counters)
+    exporter.export("decisions", router.batches.counters)
 
-    machine = RouterMachine(settings.router_knobs())
-    interpreter = Interpreter(machine, lambda error: service.stop("the router machine's contract is broken", error))
-    fleet, codec, spans = Fleet(settings.policy_knobs()), TunnelCodec(), RequestSpans()
-    requests = Requests(interpreter.feed, spans, metrics)
-    monitor = WorkerMonitor(
-        settings.discovery_knobs(),
-        fleet,
-        codec,
-        interpreter.feed,
-        waiting=lambda: machine.waiting,
-        awaited=lambda: machine.awaited_prefixes,
-        identify=lambda tunnel, epoch: workers.pool.identify(tunnel, epoch),
-        takes=lambda worker: workers.can_bind(worker),
+    metrics.export_gauge("queue_length", "Requests waiting for capacity", lambda: machine.waiting)
+    metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: len(router.uncovered))
+    metrics.export_gauge("workers", "Workers with a current heartbeat", lambda: len(monitor.fleet.views()))
+    metrics.export_gauge("resident_prefixes", "Prefixes cached on workers", lambda: len(monitor.fleet.index))
+    metrics.export_gauge("fact_cache_entries", "Cached catalog chunk entries", lambda: len(router.lookups.cache))
+    metrics.export_gauge("decisions_kept", "Decisions in memory", lambda: len(router.decisions.newest))
+    metrics.export_gauges(
+        "active",
+        "Active requests by phase",
+        ("phase",),
+        lambda: {(phase.value,): count for phase, count in machine.phases().items() if phase is not Phase.DONE},
     )
-    router_id = secrets.token_hex(8)
-    readiness = Readiness(service)
-    workers = WorkerPool(
-        service.transport,
-        downstream,
-        monitor,
-        settings.pool,
-        router_id=router_id,
-        crashed=lambda error: service.stop("the tunnel pool's contract is broken", error),
-        readiness=readiness.changed,
-        config=tunnel_config,
+    metrics.export_counters(
+        "uncovered_refused",
+        "Requests refused because no worker was reachable",
+        (),
+        lambda: {(): router.uncovered.refused},
     )
-    await service.enter(workers.pool)
-    direct = DirectCalls(service.transport, workers.addresses)
-    assignments = Assignments(codec, fleet, spans, interpreter.feed, workers.bind, direct, service.spawn, monitor.order)
-
-    batches = DecisionBatches(catalog, router_id, settings.decisions_queue, settings.decisions_interval_s)
-    decisions = Decisions(settings.decisions_kept, metrics, batches)
-
-    def look_again() -> None:
-        """Whoever waits may have become possible."""
-        interpreter.feed(CapacityFreed(max(1, machine.waiting)))
-
-    names = ModelResolver(
-        catalog,
-        settings.names_refresh_s,
-        service.spawn,
-        changed=look_again,
+    metrics.export_counters(
+        "direct_calls", "Assignments that bypassed the tunnel pool", (), lambda: {(): router.direct_calls.call_count}
+    )
+    metrics.export_counters(
+        "fenced",
+        "Events ignored as late, duplicate or from the wrong worker",
+        ("event", "reason"),
+        lambda: {(event, fence.value): count for (event, fence), count in machine.fence.counts.items()},
+    )
+    metrics.export_counters(
+        "worker_losses",
+        "Worker processes that became unavailable",
+        ("loss",),
+        lambda: {(loss,): count for loss, count in monitor.losses.items()},
+    )
+    metrics.export_counters(
+        "rejected_heartbeats",
+        "Heartbeats and tunnel events that were ignored",
+        ("reason",),
+        lambda: {(reason.value,): count for reason, count in monitor.registry.rejected.items()},
     )
 
-    def apply(endpoints: tuple[Endpoint, ...], revision: int) -> None:
-        monitor.listed(endpoints)
-        workers.observe(endpoints, revision)
-        names.refresh()
-        uncovered.changed()
+    def export_by_peer(name: str, help_text: str, **peers: Mapping[str, int]) -> None:
+        metrics.export_counters(
+            name,
+            help_text,
+            ("peer", "reason"),
+            lambda: {(peer, reason): count for peer, counts in peers.items() for reason, count in counts.items()},
+        )
 
-    endpoints = EndpointMap(catalog, settings.catalog, apply)
-    lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), metrics, service.spawn)
-    uncovered = Uncovered(
-        lambda: workers.pool.policy,
-        lambda: [one for one in endpoints.endpoints if one.address in workers.addresses(one.worker)],
-        wake=look_again,
-        live=lambda request_id: machine.phase(request_id) is not Phase.DONE,
+    ingress, worker = router.ingress_routes.counters, router.worker_routes.counters
+    export_by_peer(
+        "wire", "Invalid or ignored messages", ingress=router.attach.codec.counts, worker=monitor.codec.counts
     )
-    planner = Planner(
-        names,
-        lookups,
-        fleet,
-        interpreter.feed,
-        service.spawn,
-        spans,
-        metrics,
-        settings.lookup_budget_ms / 1_000,
-        uncovered,
-    )
-
-    def offer(effect: SendOffer) -> None:
-        metrics.offers.inc()
-        if requests.resumed(effect.offer.assignment.request_id, len(effect.offer.request.tokens)):
-            metrics.resumes.inc()
-        assignments.offer(effect)
-
-    interpreter.ports = Ports(
-        plan=planner.plan,
-        offer=offer,
-        cancel=assignments.cancel,
-        close=assignments.close,
-        deliver=requests.deliver,
-        record=decisions.record,
-        account=lambda effect: fleet.account(effect, now_ms()),
-    )
-    attach = AttachServer(upstream, requests, service.spawn, tunnel_config)
-    servicer = RouterServicer(
-        machine,
-        interpreter.feed,
-        requests,
-        planner,
-        lambda: views.workers(monitor.registry, fleet, endpoints.endpoints, endpoints.revision),
-        PoolAdmin(workers, monitor, uncovered),
-    )
-    router = Router(
-        interpreter, requests, assignments, monitor, workers, attach, endpoints, lookups, uncovered, direct, decisions,
-        batches, spans, servicer, upstream, downstream,
-    )  # fmt: skip
-    exports.export(router, names, service.metrics, metrics)
-
-    register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, attach.serve)
-    service.add(servicer, register, SERVICE)
-    service.on_drain(router.drain)
-    service.spawn(endpoints.run(), "endpoint map")
-    service.spawn(names.run(), "served names")
-    service.spawn(monitor.run(), "silent workers")
-    service.spawn(batches.run(), "decisions")
-    await service.start()
-    await endpoints.first(settings.catalog_wait_s)
-    if endpoints.endpoints:
-        await workers.pool.wait_ready(_POOL_WITHIN_S)
-    service.spawn(readiness.run(), "readiness")
-    await readiness.told()
-    return router
+    export_by_peer("routes_closed", "Closed routes", ingress=ingress.routes_closed, worker=worker.routes_closed)
+    export_by_peer("tunnels_closed", "Closed tunnels", ingress=ingress.tunnels_closed, worker=worker.tunnels_closed)

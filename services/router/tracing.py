@@ -1,8 +1,7 @@
-"""The router's spans: `route` around a whole request, `plan` and `offer` below it.
+"""OpenTelemetry spans of the router: `route` covers a whole request, with `plan` and `offer` as its children.
 
-`route` is the child of the context the request came with. `offer` lasts from the offer to its answer; its context goes
-out with the offer, so that the worker's spans hang below the attempt they belong to. Without a collector the caller's
-context is passed on as it came.
+`route` continues the caller's trace. The context of `offer` is sent to the worker, so the worker's spans appear under
+the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -17,28 +16,29 @@ from libs.controller.protocol import (
     AssignmentId,
     CancelledDelivery,
     CompletedDelivery,
-    Delivery,
     ErrorDelivery,
     GenerationRequest,
     Offer,
-    TokensDelivery,
 )
 from libs.service import telemetry
 
 
 class RequestSpans:
-    """Of every live request. A request that was refused as a duplicate has none of its own."""
+    """The open spans of all active requests.
+
+    Request spans are keyed by origin, the router's unique number for a submission, because request ids can repeat.
+    """
 
     def __init__(self) -> None:
-        self._routes: dict[int, tuple[str, Span]] = {}  # by origin
-        self._contexts: dict[str, tuple[int, Context]] = {}  # by request id: whose, and the context
+        self._requests: dict[int, tuple[str, Span]] = {}  # origin -> (request id, span)
+        self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (origin, parent context)
         self._offers: dict[AssignmentId, Span] = {}
 
     def __len__(self) -> int:
-        return len(self._routes) + len(self._contexts) + len(self._offers)
+        return len(self._requests) + len(self._contexts) + len(self._offers)
 
-    def submitted(self, origin: int, request: GenerationRequest, delivered: int) -> None:
-        """A request arrived."""
+    def start_request(self, origin: int, request: GenerationRequest, delivered: int) -> None:
+        """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
         attributes: dict[str, str | bool | int | float] = {
             "segue.request_id": request.request_id,
             "segue.model": request.model,
@@ -47,18 +47,18 @@ class RequestSpans:
         }
         parent = telemetry.extract(request.trace.traceparent, request.trace.tracestate)
         span = telemetry.begin("route", attributes, parent=parent)
-        self._routes[origin] = (request.request_id, span)
+        self._requests[origin] = (request.request_id, span)
         self._contexts.setdefault(request.request_id, (origin, telemetry.context_of(span)))
 
     @contextmanager
     def planning(self, request_id: str, plan_id: int) -> Iterator[Span]:
-        """Around one plan."""
+        """Trace the ranking of workers for a request."""
         attributes: dict[str, str | bool | int | float] = {"segue.request_id": request_id, "segue.plan": plan_id}
         with telemetry.span("plan", attributes, parent=self._context(request_id)) as span:
             yield span
 
-    def offered(self, offer: Offer) -> telemetry.TraceHeaders:
-        """An offer goes out; the context to send with it."""
+    def start_offer(self, offer: Offer) -> telemetry.TraceHeaders:
+        """Open an `offer` span and return the trace headers to send to the worker."""
         request_id, candidate = offer.assignment.request_id, offer.candidate
         attributes: dict[str, str | bool | int | float] = {
             "segue.request_id": request_id,
@@ -73,16 +73,16 @@ class RequestSpans:
         self._offers[offer.assignment] = span
         return telemetry.inject(telemetry.context_of(span))
 
-    def answered(self, assignment: AssignmentId, answer: str) -> None:
-        """`accepted`, a decline's reason, or `over` if the attempt ended without an answer. Idempotent."""
+    def finish_offer(self, assignment: AssignmentId, outcome: str) -> None:
+        """Close the `offer` span if it is open. `outcome` is `accepted`, a decline reason or `abandoned`."""
         span = self._offers.pop(assignment, None)
         if span is not None:
-            span.set_attribute("segue.answer", answer)
+            span.set_attribute("segue.outcome", outcome)
             telemetry.finish(span)
 
-    def delivered(self, origin: int, delivery: Delivery) -> None:
-        """The terminal delivery of a request."""
-        entry = self._routes.pop(origin, None)
+    def finish_request(self, origin: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
+        """Close the `route` span with the request's outcome and usage."""
+        entry = self._requests.pop(origin, None)
         if entry is None:
             return
         request_id, span = entry
@@ -90,7 +90,7 @@ class RequestSpans:
             del self._contexts[request_id]
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
         span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
-        if not isinstance(delivery, TokensDelivery) and (served := delivery.served).attempts:
+        if (served := delivery.served).attempts:
             span.set_attribute("segue.worker", served.worker)
             span.set_attribute("segue.attempts", served.attempts)
             span.set_attribute("segue.tier", served.tier.name.lower())
@@ -103,8 +103,6 @@ class RequestSpans:
             case CancelledDelivery():
                 span.set_attribute("segue.cancelled", True)
                 telemetry.finish(span)
-            case _:
-                telemetry.finish(span)
 
     def _context(self, request_id: str) -> Context:
         entry = self._contexts.get(request_id)
@@ -112,4 +110,4 @@ class RequestSpans:
 
 
 class RequestFailedError(Exception):
-    """What a failed request's span records."""
+    """The exception recorded on the span of a failed request. It is never raised."""

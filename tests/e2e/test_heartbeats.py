@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from tests.services.worker.harness import EPOCH
-from tests.services.worker.harness import running as worker_running
-
 from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.discovery import DiscoveryEffect, HeartbeatAccepted, Registry
 from libs.controller.protocol import Heartbeat
 from libs.controller.wire.convert import to_proto
-from tests.services.router.harness import eventually
-from tests.services.router.harness import running as router_running
+from tests.services.router.support.harness import eventually
+from tests.services.router.support.harness import running as router_running
+from tests.services.worker.harness import EPOCH
+from tests.services.worker.harness import running as worker_running
 from tests.support.fault_proxy import FaultProxy
 
 LOSSES = 4

@@ -1,22 +1,19 @@
-"""The accepting end of the ingresses' tunnels: submissions and cancels in, deliveries out.
+"""Serve the `Router.Attach` RPC, through which ingresses submit requests and receive tokens.
 
-One route per request, opened by its submission; a small task per route hears its cancel. A route that ends before its
-request does (its ingress closed it, was lost, or read too slowly) cancels that request and no other.
-
-At the end of the process new submissions are refused by closing their route with SHUTDOWN, which an ingress answers by
-going to another router; a tunnel without requests is closed at once, one with requests when the last of them has ended
-or the grace is over (then its ingress resubmits what still runs elsewhere, with what was delivered).
+Each Attach call is a tunnel: a long-lived gRPC stream that multiplexes one route (logical stream) per request. A route
+starts with a submission. If it closes before the request finishes, that request is cancelled.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from libs.controller.errors import WireError
 from libs.controller.protocol import CancelRequest, Delivery, Submission, TokensDelivery
 from libs.controller.wire.codec import AttachCodec
 from libs.controller.wire.merging import merge_deliveries
+from libs.counters import counter, gauge
 from libs.service.logs import get_logger
 from libs.tunnel import (
     Carrier,
@@ -32,24 +29,24 @@ from libs.tunnel import (
     TunnelConfig,
 )
 from libs.tunnel.grpc_carrier import serve_tunnel
-from services.router.api.requests import Requests
+from services.router.api.requests import ActiveRequests
 from services.router.clock import Spawn
 
 log = get_logger(__name__)
 
 
-class RouteSink:
-    """A requester on a tunnel."""
+class _RouteSink:
+    """A `DeliverySink` that writes to the request's route."""
 
     def __init__(self, route: Route, codec: AttachCodec) -> None:
         self._route, self._codec = route, codec
-        self.ended = False
-        """Whether it had its terminal delivery."""
+        self.finished = False
+        """Whether the request's final delivery was sent."""
 
     def deliver(self, delivery: Delivery) -> None:
-        """See Sink. A route that cannot take more is dropped by the tunnel, which cancels its request."""
+        """Queue a delivery. If the queue overflows, the tunnel closes the route, which cancels the request."""
         terminal = not isinstance(delivery, TokensDelivery)
-        self.ended = self.ended or terminal
+        self.finished = self.finished or terminal
         try:
             self._route.post(self._codec.encode(delivery))
         except RouteClosedError:
@@ -62,18 +59,18 @@ class RouteSink:
 
 @dataclass
 class AttachCounters:
-    """Exported as metrics."""
+    """Exported as `segue_router_attach_*`."""
 
-    tunnels: int = field(default=0, metadata={"help": "Tunnels from ingresses that are up", "kind": "gauge"})
-    refused: int = field(default=0, metadata={"help": "Submissions refused while stopping"})
-    slow: int = field(default=0, metadata={"help": "Requests dropped because their ingress read too slowly"})
+    tunnels: int = gauge("Open tunnels from ingresses")
+    refused: int = counter("Submissions refused during shutdown")
+    slow: int = counter("Requests dropped because their ingress read too slowly")
 
 
 class AttachServer:
-    """All tunnels from ingresses."""
+    """Accept tunnels from ingresses and submit their requests."""
 
     def __init__(
-        self, registry: Registry, requests: Requests, spawn: Spawn, config: TunnelConfig | None = None
+        self, registry: Registry, requests: ActiveRequests, spawn: Spawn, config: TunnelConfig | None = None
     ) -> None:
         self.codec = AttachCodec()
         self.counters = AttachCounters()
@@ -85,8 +82,8 @@ class AttachServer:
         self._draining = False
 
     async def serve(self, carrier: Carrier, context: Any) -> None:
-        """One Attach call, to its end."""
-        handlers = Handlers(merge=merge_deliveries, accept=self._accept, on_tunnel_lost=self._lost)
+        """Run one Attach call until its tunnel closes."""
+        handlers = Handlers(merge=merge_deliveries, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
         tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers, self._config)
         self._tunnels[tunnel.tunnel_id] = tunnel
         self.counters.tunnels = len(self._tunnels)
@@ -100,13 +97,13 @@ class AttachServer:
             self.counters.tunnels = len(self._tunnels)
 
     def drain(self) -> None:
-        """Takes no new request; closes the tunnels that carry none. Idempotent."""
+        """Refuse new requests, which ingresses then send to another router, and close each tunnel once it is idle."""
         self._draining = True
         for tunnel in tuple(self._tunnels.values()):
             self._close_if_idle(tunnel)
 
     def close(self) -> None:
-        """Closes every tunnel, whatever it carries. After `drain`."""
+        """Close all tunnels. Ingresses resume the unfinished requests on another router."""
         for tunnel in tuple(self._tunnels.values()):
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
 
@@ -114,50 +111,50 @@ class AttachServer:
         if self._draining and not tunnel.routes:
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
 
-    def _lost(self, tunnel: Tunnel, closed: Closed) -> None:
+    def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
         log.info("ingress disconnected", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)
 
-    def _accept(self, route: Route, payload: bytes) -> None:
+    def _on_route_opened(self, route: Route, payload: bytes) -> None:
         if self._draining:
             self.counters.refused += 1
             route.close(CloseReason.SHUTDOWN, "the router is shutting down")
             return
         try:
-            value = self.codec.decode(payload)
+            message = self.codec.decode(payload)
         except WireError as error:
             route.close(CloseReason.PROTOCOL, str(error))
             return
-        if not isinstance(value, Submission):
+        if not isinstance(message, Submission):
             self.codec.counts["out-of-place"] += 1
-            route.close(CloseReason.PROTOCOL, "a route begins with a submission")
+            route.close(CloseReason.PROTOCOL, "the first message on a route must be a submission")
             return
-        sink = RouteSink(route, self.codec)
-        route.on_closed = self._closed
-        origin = self._requests.submit(value, sink, route.tunnel_id)
-        self._spawn(self._hear(route, origin, sink), "requester")
+        sink = _RouteSink(route, self.codec)
+        route.on_closed = self._on_route_closed
+        origin = self._requests.submit(message, sink, route.tunnel_id)
+        self._spawn(self._watch_for_cancel(route, origin, sink), "request cancel watcher")
 
-    async def _hear(self, route: Route, origin: int, sink: RouteSink) -> None:
-        """What follows the submission on its route, to the route's end."""
+    async def _watch_for_cancel(self, route: Route, origin: int, sink: _RouteSink) -> None:
+        """Cancel the request when the ingress sends a cancel message or the route closes."""
         try:
             while True:
                 try:
                     payload = await route.receive()
-                    value = self.codec.decode(payload)
+                    message = self.codec.decode(payload)
                 except RouteClosedError as error:
-                    if not sink.ended and error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
+                    if not sink.finished and error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
                         self.counters.slow += 1
                     return
                 except WireError as error:
                     route.close(CloseReason.PROTOCOL, str(error))
                     return
-                if isinstance(value, CancelRequest):
+                if isinstance(message, CancelRequest):
                     self._requests.cancel(origin)
                 else:
                     self.codec.counts["out-of-place"] += 1
         finally:
             self._requests.cancel(origin)
 
-    def _closed(self, route: Route, _closed: Closed) -> None:
+    def _on_route_closed(self, route: Route, _closed: Closed) -> None:
         tunnel = self._tunnels.get(route.tunnel_id)
         if tunnel is not None:
             self._close_if_idle(tunnel)

@@ -1,11 +1,8 @@
-"""Requests and those who want to hear of them: submissions in, deliveries out, each to the one that submitted.
+"""Submit requests to the router's state machine and return each delivery to the right requester.
 
-A requester is a route of an ingress's tunnel or a `Generate` call. Its *origin* is a number that is never used again;
-the machine echoes it in every delivery, so that a late delivery of an old submission cannot reach a new one.
-
-The same id submitted again over *another* tunnel means that its ingress has given the first one up (a broken link seen
-at one end only): the first is cancelled and the new one goes on from the tokens it brings. Over the same tunnel, or by
-another tenant, it is a mistake, and refused by the machine.
+A delivery is a batch of tokens or the request's final outcome. Each submission gets an *origin*, a number that is
+never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer submission
+with the same request id.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ from libs.controller.protocol import (
     CompletedDelivery,
     Delivery,
     ErrorDelivery,
+    GenerationRequest,
     StatusCode,
     Submission,
     TokensDelivery,
@@ -31,87 +29,91 @@ from libs.controller.router.events import RequestCancelled, RouterEvent, Submitt
 from services.router.metrics import RouterMetrics
 from services.router.tracing import RequestSpans
 
-NO_TENANT = "00" * 32
-"""The salt of requests made by hand without a tenant."""
+DEFAULT_TENANT_SALT = "00" * 32
+"""The salt of requests that name none, such as an operator's `Generate` call."""
 
-_SALT = re.compile(r"[0-9a-f]{64}")
+_SALT_PATTERN = re.compile(r"[0-9a-f]{64}")
 
 
-class Sink(Protocol):
-    """Where a request's deliveries go."""
+class DeliverySink(Protocol):
+    """The destination of one request's deliveries: a route on an ingress tunnel, or a `Generate` call."""
 
     def deliver(self, delivery: Delivery) -> None:
-        """Never blocks, never raises: a requester that has gone hears nothing."""
+        """Accept a delivery without blocking or raising. Discard it if the requester has disconnected."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class _Requester:
-    sink: Sink
+    sink: DeliverySink
     request_id: str
     tenant: str
-    tunnel: int  # 0 = a direct call
+    tunnel_id: int  # 0 for a `Generate` call
     input_tokens: int
 
 
-class Requests:
-    """All submissions that have had no terminal delivery."""
+class ActiveRequests:
+    """The submitted requests that have not finished yet."""
 
     def __init__(self, feed: Callable[[RouterEvent], None], spans: RequestSpans, metrics: RouterMetrics) -> None:
         self._feed = feed
         self._spans = spans
         self._metrics = metrics
         self._requesters: dict[int, _Requester] = {}
-        self._by_id: dict[str, int] = {}
+        self._origin_by_request_id: dict[str, int] = {}
         self._origins = count(1)
-        self._rest = asyncio.Event()
-        self._rest.set()
+        self._idle = asyncio.Event()
+        self._idle.set()
 
     def __len__(self) -> int:
         return len(self._requesters)
 
-    async def at_rest(self, within_s: float) -> bool:
-        """Waits until every request has ended; whether they did."""
+    async def wait_idle(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for all requests to finish, and return whether they did."""
         try:
-            async with asyncio.timeout(within_s):
-                await self._rest.wait()
+            async with asyncio.timeout(timeout_s):
+                await self._idle.wait()
         except TimeoutError:
             return False
         return True
 
-    def submit(self, submission: Submission, sink: Sink, tunnel: int = 0) -> int:
-        """Takes a request on; returns its origin. The sink may hear of it before this returns."""
+    def submit(self, submission: Submission, sink: DeliverySink, tunnel_id: int = 0) -> int:
+        """Submit a request and return its origin. The sink may receive deliveries before this returns.
+
+        If the same tenant submits an active request id on another tunnel, the ingress has failed over before the router
+        noticed the broken connection, so the old submission is cancelled. The machine rejects any other duplicate id.
+        """
         request = submission.request
         origin = next(self._origins)
         if not request.tenant_salt:
-            submission = replace(submission, request=replace(request, tenant_salt=NO_TENANT))
-        known = self._requesters.get(self._by_id.get(request.request_id, 0))
-        if known is not None and tunnel not in (0, known.tunnel) and known.tenant == request.tenant:
-            self.cancel(self._by_id[request.request_id])
-        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel, len(request.tokens))
-        self._by_id.setdefault(request.request_id, origin)
-        self._rest.clear()
-        self._spans.submitted(origin, request, submission.delivered)
-        if not _SALT.fullmatch(submission.request.tenant_salt):
-            text = f"request {request.request_id}: tenant_salt is not 64 lowercase hex digits: leave it empty for none"
-            self.deliver(Deliver(origin, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, text)))
+            submission = replace(submission, request=replace(request, tenant_salt=DEFAULT_TENANT_SALT))
+        previous = self._requesters.get(self._origin_by_request_id.get(request.request_id, 0))
+        if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
+            self.cancel(self._origin_by_request_id[request.request_id])
+        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel_id, len(request.tokens))
+        self._origin_by_request_id.setdefault(request.request_id, origin)
+        self._idle.clear()
+        self._spans.start_request(origin, request, submission.delivered)
+        if not _SALT_PATTERN.fullmatch(submission.request.tenant_salt):
+            message = f"request {request.request_id}: tenant_salt must be empty or 64 lowercase hex digits"
+            self.deliver(Deliver(origin, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, message)))
             return origin
         self._feed(Submitted(submission, origin))
         return origin
 
     def cancel(self, origin: int) -> None:
-        """The requester wants no more, or is gone. Idempotent; a late one touches nobody else."""
+        """Cancel a submission. This does nothing if it has already finished."""
         requester = self._requesters.get(origin)
         if requester is not None:
             self._feed(RequestCancelled(requester.request_id, origin))
 
-    def resumed(self, request_id: str, tokens: int) -> bool:
-        """Whether an attempt with that many input tokens goes on from tokens delivered by an earlier one."""
-        requester = self._requesters.get(self._by_id.get(request_id, 0))
-        return requester is not None and tokens > requester.input_tokens
+    def is_resume(self, offered: GenerationRequest) -> bool:
+        """Return whether the input offered to a worker includes tokens generated since the submission."""
+        requester = self._requesters.get(self._origin_by_request_id.get(offered.request_id, 0))
+        return requester is not None and len(offered.tokens) > requester.input_tokens
 
     def deliver(self, effect: Deliver) -> None:
-        """Hands a delivery to its requester; after a terminal one it is forgotten."""
+        """Pass a delivery to its sink, and remove the request if the delivery is final."""
         delivery = effect.delivery
         if isinstance(delivery, TokensDelivery):
             requester = self._requesters.get(effect.origin)
@@ -119,18 +121,18 @@ class Requests:
                 requester.sink.deliver(delivery)
             return
         requester = self._requesters.pop(effect.origin, None)
-        self._spans.delivered(effect.origin, delivery)
-        self._metrics.ended(outcome_of(delivery))
+        self._spans.finish_request(effect.origin, delivery)
+        self._metrics.record_request(_outcome_label(delivery))
         if requester is not None:
-            if self._by_id.get(requester.request_id) == effect.origin:
-                del self._by_id[requester.request_id]
+            if self._origin_by_request_id.get(requester.request_id) == effect.origin:
+                del self._origin_by_request_id[requester.request_id]
             requester.sink.deliver(delivery)
         if not self._requesters:
-            self._rest.set()
+            self._idle.set()
 
 
-def outcome_of(delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> str:
-    """The metric's label: completed, cancelled, or the error's status code in lower case."""
+def _outcome_label(delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> str:
+    """Return `completed`, `cancelled` or the error's status code in lower case."""
     if isinstance(delivery, ErrorDelivery):
         return delivery.code.name.lower()
     return "completed" if isinstance(delivery, CompletedDelivery) else "cancelled"

@@ -1,13 +1,15 @@
-"""The calls of segue.v1.Router made by hand; `Attach` is served raw beside them (see `attach`).
+"""The RPCs of `segue.v1.Router` for operators and tools. router.proto documents each of them.
 
-All of them go through the same machine and planner as what comes over the tunnels.
+`Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through attach.py.
 """
 
-# ruff: noqa: N802 - the methods' names are the contract's
+# ruff: noqa: N802 - gRPC method names come from router.proto
 from __future__ import annotations
 
+import asyncio
 import math
 import secrets
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
@@ -17,6 +19,7 @@ import grpc
 from libs.continuation.errors import IdentityError
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 from libs.controller.protocol import (
+    Delivery,
     ErrorDelivery,
     GenerationRequest,
     Submission,
@@ -27,55 +30,79 @@ from libs.controller.router.machine import RouterMachine
 from libs.controller.router.state import Phase
 from libs.controller.wire.codec import delivery_to_proto
 from libs.controller.wire.convert import from_proto
+from libs.controller.wire.merging import merge_token_deliveries
 from libs.service.errors import ServiceError
 from services.router.api import views
-from services.router.api.direct import DirectSink
-from services.router.api.requests import NO_TENANT, Requests
+from services.router.api.requests import DEFAULT_TENANT_SALT, ActiveRequests
 from services.router.catalog.model_resolver import ModelUnresolvedError
 from services.router.planner import Planner
 from services.router.pool.admin import PoolAdmin
 
-_CODES = {code.value[0]: code for code in grpc.StatusCode}
+_MAX_DEADLINE_MS = 86_400_000
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class NotActiveError(ServiceError):
-    """A request that is not under way at this router."""
+    """The request is not active at this router."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
 class UnknownModelError(ServiceError):
-    """A served name the catalog does not know."""
+    """The catalog has no model with this name."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
 class CatalogUnavailableError(ServiceError):
-    """The catalog is away and what was asked is not remembered."""
+    """The catalog is unavailable and the needed data is not cached."""
 
     code = grpc.StatusCode.UNAVAILABLE
 
 
 class InvalidRequestError(ServiceError):
-    """A field that cannot be so."""
+    """A request field has an invalid value."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class StoppingError(ServiceError):
-    """The router takes no new requests."""
+    """The router is shutting down and accepts no new work."""
 
     code = grpc.StatusCode.UNAVAILABLE
 
 
+class _BufferedSink:
+    """A `DeliverySink` that buffers for a `Generate` call. Unread token batches merge, which bounds the queue."""
+
+    def __init__(self) -> None:
+        self._pending: deque[Delivery] = deque()
+        self._available = asyncio.Event()
+
+    def deliver(self, delivery: Delivery) -> None:
+        merged = merge_token_deliveries(self._pending[-1], delivery) if self._pending else None
+        if merged is not None:
+            self._pending[-1] = merged
+        else:
+            self._pending.append(delivery)
+        self._available.set()
+
+    async def receive(self) -> Delivery:
+        """Wait for the next delivery. The request's deadline bounds the wait."""
+        while not self._pending:
+            self._available.clear()
+            await self._available.wait()
+        return self._pending.popleft()
+
+
 class RouterServicer(router_pb2_grpc.RouterServicer):
-    """Runs under `libs.service`, whose interceptor turns ServiceError into status and details."""
+    """The gRPC handlers. An interceptor in `libs.service` converts each `ServiceError` to a status."""
 
     def __init__(
         self,
         machine: RouterMachine,
         feed: Callable[[RouterEvent], None],
-        requests: Requests,
+        requests: ActiveRequests,
         planner: Planner,
         list_workers: Callable[[], router_pb2.ListWorkersResponse],
         pool: PoolAdmin,
@@ -90,15 +117,15 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
 
     async def Generate(self, request: router_pb2.GenerateRequest, context: Any) -> AsyncIterator[router_pb2.Delivery]:
         if self.draining:
-            raise StoppingError("this router is shutting down", remedy="ask another router", retry_after_s=1.0)
-        sink = DirectSink()
-        origin = self._requests.submit(_by_hand(from_proto(Submission, request), context.time_remaining()), sink)
+            raise StoppingError("this router is shutting down", remedy="use another router", retry_after_s=1.0)
+        sink = _BufferedSink()
+        origin = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
         try:
             while True:
                 delivery = await sink.receive()
                 yield delivery_to_proto(delivery)
                 if isinstance(delivery, ErrorDelivery):
-                    await context.abort(_CODES[delivery.code.value], delivery.message)
+                    await context.abort(_STATUS_CODES[delivery.code.value], delivery.message)
                 if not isinstance(delivery, TokensDelivery):
                     return
         finally:
@@ -108,8 +135,8 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         request_id = request.request_id
         if self._machine.phase(request_id) is Phase.DONE:
             raise NotActiveError(
-                f"request {request_id!r} is not under way at this router",
-                remedy="it has ended, or runs at another router",
+                f"request {request_id!r} is not active at this router",
+                remedy="check whether it has finished or runs at another router",
                 values={"request_id": request_id},
             )
         self._feed(RequestCancelled(request_id))
@@ -119,16 +146,16 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         if not request.tokens:
             raise InvalidRequestError("tokens is empty", remedy="give at least one token id")
         tokens = tuple(request.tokens)
-        asked = GenerationRequest(
+        hypothetical = GenerationRequest(
             request_id="explain",
             model=request.model,
             tokens=tokens,
             output_start=len(tokens),
             max_new_tokens=request.max_new_tokens,
-            tenant_salt=request.tenant_salt or NO_TENANT,
+            tenant_salt=request.tenant_salt or DEFAULT_TENANT_SALT,
         )
         try:
-            explanation = await self._planner.explain(asked)
+            explanation = await self._planner.explain(hypothetical)
         except ModelUnresolvedError as error:
             raise CatalogUnavailableError(str(error), remedy="start the catalog", retry_after_s=1.0) from None
         except IdentityError as error:
@@ -139,7 +166,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
                 remedy="Catalog/ListModels shows the served names",
                 values={"model": request.model},
             )
-        return views.explained(explanation)
+        return views.explain_response(explanation)
 
     async def ListWorkers(self, request: router_pb2.ListWorkersRequest, context: Any) -> router_pb2.ListWorkersResponse:
         return self._list_workers()
@@ -165,13 +192,13 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         return self._pool.set_policy(request)
 
 
-def _by_hand(submission: Submission, time_remaining_s: float | None) -> Submission:
-    """What a caller by hand may leave out: the id, where output begins, and the deadline, which is then the call's."""
+def _with_defaults(submission: Submission, time_remaining_s: float | None) -> Submission:
+    """Fill in the fields that a `Generate` caller may omit: the request id, `output_start` and the deadline."""
     request = submission.request
     if not request.request_id:
-        request = replace(request, request_id=f"hand-{secrets.token_hex(8)}")
+        request = replace(request, request_id=f"grpc-{secrets.token_hex(8)}")
     if not request.output_start:
         request = replace(request, output_start=max(0, len(request.tokens) - submission.delivered))
     if not request.deadline_ms and time_remaining_s is not None:
-        request = replace(request, deadline_ms=max(1, min(math.floor(time_remaining_s * 1_000), 86_400_000)))
+        request = replace(request, deadline_ms=max(1, min(math.floor(time_remaining_s * 1_000), _MAX_DEADLINE_MS)))
     return replace(submission, request=request)

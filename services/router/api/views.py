@@ -1,8 +1,8 @@
-"""What the router shows to whoever asks: explanations and workers, as messages of its contract."""
+"""Convert the router's state to the responses of the `Explain` and `ListWorkers` RPCs."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 
 from libs.continuation.chain import Node as ChainLink
@@ -12,64 +12,68 @@ from libs.controller.discovery import Registry, WorkerRecord
 from libs.controller.routing.fleet import Fleet
 from libs.controller.routing.planner import Variant
 from libs.controller.wire.convert import to_proto
+from services.router.catalog.endpoint_map import EndpointMap
 from services.router.clock import now_ms
 from services.router.planner import Explanation
 
 
-def explained(explanation: Explanation) -> router_pb2.ExplainResponse:
-    """Ranking, pruned counts, chains, obstacle and revision."""
-    answer = router_pb2.ExplainResponse(revision=explanation.revision)
+def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
+    """Describe a routing plan: its ranked candidates, rejection counts and the prompt's chunk hashes."""
+    response = router_pb2.ExplainResponse(revision=explanation.revision)
     for option in explanation.plan.ranked:
         candidate = to_proto(option.candidate)
         assert isinstance(candidate, common_pb2.Candidate)
-        answer.ranked.append(candidate)
+        response.ranked.append(candidate)
     for pruned in explanation.plan.pruned:
-        answer.pruned.add(reason=pruned.reason, count=pruned.count)
+        response.pruned.add(reason=pruned.reason, count=pruned.count)
     for variant in explanation.variants:
-        answer.chains.append(_chain(variant))
+        response.chains.append(_explained_chain(variant))
     if explanation.plan.obstacle is not None:
-        answer.infeasible = explanation.plan.obstacle.detail
-    return answer
+        response.infeasible = explanation.plan.obstacle.detail
+    return response
 
 
-def _chain(variant: Variant) -> router_pb2.ExplainedChain:
+def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
+    """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage."""
     chain = variant.chain
-    shown = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
+    message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
     durable = {node.chunk.hash for node in variant.nodes if node.chunk.receipts}
     for node in chain.chunks:
-        shown.nodes.append(_node(node, node.hash in durable))
+        message.nodes.append(_chain_node(node, node.hash in durable))
     known_end = variant.nodes[-1].chunk.end if variant.nodes else 0
-    found = variant.tail
-    if found is not None and known_end == chain.full_end:
-        tail = found.chunk
-        shown.nodes.add(hash=tail.hash, start=tail.start, end=tail.end, durable=True, tail=True)
+    stored_tail = variant.tail
+    if stored_tail is not None and known_end == chain.full_end:
+        tail = stored_tail.chunk
+        message.nodes.add(hash=tail.hash, start=tail.start, end=tail.end, durable=True, tail=True)
     elif chain.tail is not None:
-        shown.nodes.append(_node(chain.tail, False))
-    return shown
+        message.nodes.append(_chain_node(chain.tail, False))
+    return message
 
 
-def _node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
+def _chain_node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
     return router_pb2.ChainNode(hash=node.hash, start=node.start, end=node.end, durable=durable, tail=node.is_tail)
 
 
-def workers(
-    registry: Registry, fleet: Fleet, endpoints: Sequence[Endpoint], revision: int
+def list_workers_response(
+    registry: Registry, fleet: Fleet, endpoint_map: EndpointMap
 ) -> router_pb2.ListWorkersResponse:
-    """Every worker in the map or with a tunnel, by id."""
-    listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoints}
+    """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
+    listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}
     records = {record.worker: record for record in registry.records()}
-    answer = router_pb2.ListWorkersResponse(revision=revision)
+    response = router_pb2.ListWorkersResponse(revision=endpoint_map.revision)
     for name in sorted(listed.keys() | records.keys()):
-        answer.workers.append(_worker(name, listed.get(name), records.get(name), fleet))
-    return answer
+        response.workers.append(_worker_status(name, listed.get(name), records.get(name), fleet))
+    return response
 
 
-def _worker(name: str, endpoint: Endpoint | None, record: WorkerRecord | None, fleet: Fleet) -> router_pb2.WorkerStatus:
+def _worker_status(
+    name: str, endpoint: Endpoint | None, record: WorkerRecord | None, fleet: Fleet
+) -> router_pb2.WorkerStatus:
     status = router_pb2.WorkerStatus(listed=endpoint is not None)
     if endpoint is not None:
-        shown = to_proto(endpoint)
-        assert isinstance(shown, catalog_pb2.Endpoint)
-        status.endpoint.CopyFrom(shown)
+        message = to_proto(endpoint)
+        assert isinstance(message, catalog_pb2.Endpoint)
+        status.endpoint.CopyFrom(message)
     if record is not None:
         status.tunnels = len(record.tunnels)
         status.resident = fleet.index.count(name)

@@ -1,17 +1,14 @@
-"""Chunk facts of a chain: what is remembered, and one look-up at the catalog for the rest, within a budget.
+"""Find out which KV cache chunks of a prompt are stored, and where, without delaying the request for long.
 
-Chunks never change, so only the unknown suffix is asked for; where something remembered is old enough for its replicas
-to have changed, the whole chain is asked for again. A plan waits for the answer no longer than its budget; the answer
-then still comes and is remembered for the next one.
-
-Requests that begin alike come together. Whose first unknown chunk is being asked for already waits for that answer: a
-chunk that the catalog does not have has nothing behind it, and only if it has it the rest is asked for.
+A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
+their catalog entries are cached and only the uncached suffix is fetched. Replica locations do change, so the whole
+chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import grpc
 
@@ -26,136 +23,147 @@ from libs.service.logs import get_logger
 from services.router.clock import Spawn, now_ms
 from services.router.metrics import RouterMetrics
 
-_CALL_S = 2.0
-_UNDER_WAY = 256
-"""Look-ups at once; beyond it plans are made without."""
+_RPC_TIMEOUT_S = 2.0
+_MAX_IN_FLIGHT = 256
+"""Beyond this many concurrent lookups, requests are planned from the cache alone."""
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Answer:
+class _Fetch:
+    """A Lookup RPC in flight. `revision` stays 0 unless it succeeds."""
+
+    task: asyncio.Task[None] = field(init=False)
     revision: int = 0
 
 
-_Asking = tuple[asyncio.Task[None], _Answer]
-
-
 @dataclass(frozen=True, slots=True)
-class Facts:
-    """A variant with what is known of its chain. `revision` 0 = from memory."""
+class LookupResult:
+    """A model variant with its known chunks. `revision` is the etcd revision, or 0 if only the cache was used."""
 
-    entry: Variant
+    variant: Variant
     revision: int = 0
 
 
 class ChunkLookup:
-    """See the module."""
+    """A caching client of `Catalog.Lookup`."""
 
     def __init__(self, channel: grpc.aio.Channel, cache: FactCache, metrics: RouterMetrics, spawn: Spawn) -> None:
         self.cache = cache
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._metrics = metrics
         self._spawn = spawn
-        self._under_way = 0
-        self._asking: dict[str, _Asking] = {}  # by the first unknown chunk, whose hash names variant and tenant too
+        self._in_flight = 0
+        self._fetches: dict[str, _Fetch] = {}  # Keyed by the first uncached chunk's hash.
 
-    def remembered(self, entry: Variant, request: GenerationRequest) -> Variant:
-        """The variant with what is remembered of its chain."""
-        nodes, _ = self._known(entry)
-        return replace(entry, nodes=nodes, tail=self._tail(entry, nodes, request))
+    def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
+        """Return `variant` with the prompt's cached chunk entries filled in."""
+        nodes, _ = self._cached_chunks(variant)
+        return replace(variant, nodes=nodes, tail=self._cached_tail(variant, nodes, request))
 
-    async def complete(
-        self, entry: Variant, request: GenerationRequest, budget_s: float, *, always: bool = False
-    ) -> Facts:
-        """As `remembered`, after asking the catalog for what is not known (`always`: for everything)."""
-        nodes, stale = self._known(entry)
-        shared = None if always else self._asking.get(_first_unknown(entry, nodes))
+    async def lookup(
+        self, variant: Variant, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
+    ) -> LookupResult:
+        """Fetch the prompt's missing chunk entries. A slow or unavailable catalog leaves just the cached ones.
+
+        Args:
+            variant: The model variant and the prompt's hash chain under it.
+            request: The request being planned.
+            budget_s: Maximum wait. A later response still fills the cache for the next request.
+            force_refresh: Fetch the whole chain even if it is cached.
+        """
+        nodes, stale = self._cached_chunks(variant)
+        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, nodes))
         if shared is not None:
-            began_ms, before = now_ms(), len(nodes)
-            self._metrics.lookup("shared")
-            await asyncio.wait({shared[0]}, timeout=budget_s)
-            nodes, stale = self._known(entry)
-            if len(nodes) <= before or self._complete(entry, nodes, request):
-                return Facts(self.remembered(entry, request), shared[1].revision)
-            budget_s = max(0.0, budget_s - (now_ms() - began_ms) / 1_000)
-        whole = always or stale
-        if not whole and self._complete(entry, nodes, request):
-            return Facts(self.remembered(entry, request))
-        if self._under_way >= _UNDER_WAY:
-            self._metrics.lookup("skipped")
-            return Facts(self.remembered(entry, request))
-        answer = _Answer()
-        self._under_way += 1
-        asking = self._spawn(self._ask(entry, request, () if whole else nodes, answer), "look-up")
-        first = _first_unknown(entry, nodes)
-        if first and first not in self._asking:
-            self._asking[first] = (asking, answer)
-            asking.add_done_callback(lambda _: self._asking.pop(first))
-        done, _ = await asyncio.wait({asking}, timeout=budget_s)
+            started_ms, cached_before = now_ms(), len(nodes)
+            self._metrics.record_lookup("shared")
+            await asyncio.wait({shared.task}, timeout=budget_s)
+            nodes, stale = self._cached_chunks(variant)
+            # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
+            if len(nodes) <= cached_before or self._is_fully_cached(variant, nodes, request):
+                return LookupResult(self.from_cache(variant, request), shared.revision)
+            budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
+        refresh_all = force_refresh or stale
+        if not refresh_all and self._is_fully_cached(variant, nodes, request):
+            return LookupResult(self.from_cache(variant, request))
+        if self._in_flight >= _MAX_IN_FLIGHT:
+            self._metrics.record_lookup("skipped")
+            return LookupResult(self.from_cache(variant, request))
+        fetch = _Fetch()
+        self._in_flight += 1
+        fetch.task = self._spawn(self._fetch(variant, request, () if refresh_all else nodes, fetch), "chunk lookup")
+        first_hash = _first_uncached_hash(variant, nodes)
+        if first_hash and first_hash not in self._fetches:
+            self._fetches[first_hash] = fetch
+            fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
+        done, _ = await asyncio.wait({fetch.task}, timeout=budget_s)
         if not done:
-            self._metrics.lookup("late")
-        elif answer.revision:
-            self._metrics.lookup("in_time")
-        return Facts(self.remembered(entry, request), answer.revision)
+            self._metrics.record_lookup("late")
+        elif fetch.revision:
+            self._metrics.record_lookup("in_time")
+        return LookupResult(self.from_cache(variant, request), fetch.revision)
 
-    def _known(self, entry: Variant) -> tuple[tuple[Node, ...], bool]:
-        hashes = [node.hash for node in entry.chain.chunks]
-        known = self.cache.known(entry.model.fingerprint, hashes, now_ms())
-        return known.nodes, known.stale
+    def _cached_chunks(self, variant: Variant) -> tuple[tuple[Node, ...], bool]:
+        """Return the cached entries of the leading full chunks, and whether any of them is stale."""
+        hashes = [node.hash for node in variant.chain.chunks]
+        cached = self.cache.known(variant.model.fingerprint, hashes, now_ms())
+        return cached.nodes, cached.stale
 
-    def _tail(self, entry: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> Node | None:
-        """The longest remembered tail under the last known node."""
+    def _cached_tail(self, variant: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> Node | None:
+        """Return the longest cached tail chunk that follows `nodes`."""
         end = nodes[-1].chunk.end if nodes else 0
         rest = request.tokens[end : request.processed]
         if len(rest) < TAIL_TOKENS:
             return None
-        last = nodes[-1].chunk.hash if nodes else entry.chain.base
+        last = nodes[-1].chunk.hash if nodes else variant.chain.base
         for tail in reversed(tails_after(last, rest, end)):
-            node = self.cache.node(entry.model.fingerprint, tail.hash)
+            node = self.cache.node(variant.model.fingerprint, tail.hash)
             if node is not None:
                 return node
         return None
 
-    def _complete(self, entry: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> bool:
-        """Whether the catalog could add nothing: every full chunk is known, and the longest tail that can be."""
-        if len(nodes) < len(entry.chain.chunks):
+    def _is_fully_cached(self, variant: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> bool:
+        """Return whether every full chunk and the longest possible tail are cached."""
+        if len(nodes) < len(variant.chain.chunks):
             return False
-        longest = (request.processed - entry.chain.full_end) // TAIL_TOKENS * TAIL_TOKENS
+        longest = (request.processed - variant.chain.full_end) // TAIL_TOKENS * TAIL_TOKENS
         if not longest:
             return True
-        tail = self._tail(entry, nodes, request)
-        return tail is not None and tail.chunk.end == entry.chain.full_end + longest
+        tail = self._cached_tail(variant, nodes, request)
+        return tail is not None and tail.chunk.end == variant.chain.full_end + longest
 
-    async def _ask(self, entry: Variant, request: GenerationRequest, known: tuple[Node, ...], answer: _Answer) -> None:
-        fingerprint = entry.model.fingerprint
-        start = known[-1].chunk.end if known else 0
-        wanted = catalog_pb2.LookupRequest(
+    async def _fetch(
+        self, variant: Variant, request: GenerationRequest, cached: tuple[Node, ...], fetch: _Fetch
+    ) -> None:
+        fingerprint = variant.model.fingerprint
+        start = cached[-1].chunk.end if cached else 0
+        query = catalog_pb2.LookupRequest(
             fingerprint=fingerprint,
             tenant_salt=request.tenant_salt,
-            after=known[-1].chunk.hash if known else "",
+            after=cached[-1].chunk.hash if cached else "",
             tokens=request.tokens[start : request.processed],
             start=start,
         )
         try:
-            found = await self._stub.Lookup(wanted, timeout=_CALL_S)
+            response = await self._stub.Lookup(query, timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            self._metrics.lookup("failed")
-            log.debug("look-up failed", code=error.code().name, detail=error.details())
+            self._metrics.record_lookup("failed")
+            log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
             return
         finally:
-            self._under_way -= 1
-        nodes = [from_proto(Node, node) for node in found.entries]
-        if not known:
-            # The catalog has answered for the whole chain: what it does not name any more was collected.
-            self.cache.forget(fingerprint, (node.hash for node in entry.chain.chunks[len(nodes) :]))
-        if found.HasField("tail"):
-            nodes.append(from_proto(Node, found.tail))
+            self._in_flight -= 1
+        nodes = [from_proto(Node, node) for node in response.entries]
+        if not cached:
+            # The response covers the whole prompt, so cached chunks that it omits were garbage-collected.
+            self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(nodes) :]))
+        if response.HasField("tail"):
+            nodes.append(from_proto(Node, response.tail))
         self.cache.put(fingerprint, nodes, now_ms())
-        answer.revision = int(found.revision)
+        fetch.revision = int(response.revision)
 
 
-def _first_unknown(entry: Variant, known: tuple[Node, ...]) -> str:
-    """Of the chain's full chunks; "" = all are known."""
-    chunks = entry.chain.chunks
-    return chunks[len(known)].hash if len(known) < len(chunks) else ""
+def _first_uncached_hash(variant: Variant, cached: tuple[Node, ...]) -> str:
+    """Return the hash of the first full chunk that is not cached, or an empty string if all are."""
+    chunks = variant.chain.chunks
+    return chunks[len(cached)].hash if len(cached) < len(chunks) else ""

@@ -1,109 +1,104 @@
-"""The desired endpoint map: followed at the catalog for ever, over reconnects.
+"""Watch the catalog's endpoint map, which lists the registered workers and their addresses.
 
-Each message is the whole map, so a lost stream loses nothing. While the catalog is away the last map stands. A map read
-at another catalog replica may be a little older than the last one; that does no harm, for a worker that is missing from
-a map keeps its healthy tunnel for the grace period.
+Every message holds the whole map, so a reconnect misses nothing. The last map stays in use during a catalog outage.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 
 import grpc
 
+from libs.backoff import Backoff
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.wire.convert import from_proto
+from libs.counters import counter, gauge
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
+from libs.service.watch import watch_forever
 
-_FIRST_DELAY_S = 0.1
-_LONGEST_DELAY_S = 2.0
+_RECONNECT_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 
 log = get_logger(__name__)
 
 
-class CatalogAbsentError(StartError):
-    """The catalog did not answer at the first start."""
-
-
 @dataclass
-class MapCounters:
-    """Exported as metrics."""
+class EndpointMapCounters:
+    """Exported as `segue_router_map_*`."""
 
-    endpoints: int = field(default=0, metadata={"help": "Workers in the endpoint map", "kind": "gauge"})
-    revision: int = field(default=0, metadata={"help": "Revision of the endpoint map", "kind": "gauge"})
-    connected: int = field(default=0, metadata={"help": "1 while the map is followed", "kind": "gauge"})
-    received: int = field(default=0, metadata={"help": "Endpoint maps received"})
-    losses: int = field(default=0, metadata={"help": "Times the catalog's stream of maps ended or failed"})
+    endpoints: int = gauge("Worker endpoints in the endpoint map")
+    revision: int = gauge("etcd revision of the endpoint map")
+    connected: int = gauge("1 while the endpoint watch is connected to the catalog")
+    received: int = counter("Endpoint maps received")
+    losses: int = counter("Times that the endpoint watch ended or failed to connect")
 
 
 class EndpointMap:
-    """The map as last heard. `apply` is called with each one as it comes, and its revision."""
+    """The latest endpoint map received from the catalog at `target`."""
 
-    def __init__(
-        self, channel: grpc.aio.Channel, target: str, apply: Callable[[tuple[Endpoint, ...], int], None]
-    ) -> None:
-        self.counters = MapCounters()
+    def __init__(self, channel: grpc.aio.Channel, target: str) -> None:
+        self.counters = EndpointMapCounters()
         self.endpoints: tuple[Endpoint, ...] = ()
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._target = target
-        self._apply = apply
         self._received = asyncio.Event()
-        self._why = "no answer"
+        self._last_error = "no response"
 
     @property
     def revision(self) -> int:
-        """etcd's revision of the last map; 0 = none yet."""
+        """The map's etcd revision, or 0 before the first map."""
         return self.counters.revision
 
-    async def first(self, within_s: float) -> None:
-        """Waits for the first map. Raises CatalogAbsentError."""
+    async def wait_first(self, timeout_s: float) -> None:
+        """Wait for the first map.
+
+        Raises:
+            StartError: If none arrives within `timeout_s`.
+        """
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 await self._received.wait()
         except TimeoutError:
-            raise CatalogAbsentError(
-                f"the catalog at {self._target} gave no endpoint map within {within_s:g} s ({self._why})",
+            raise StartError(
+                f"catalog unavailable at {self._target} after {timeout_s:g} s ({self._last_error})",
                 remedy="start the catalog first, or correct the setting `catalog`",
             ) from None
 
-    async def run(self) -> None:
-        """Follows the map until cancelled."""
-        failures = 0
-        while True:
-            failures = 0 if await self._follow() else failures + 1
-            self.counters.losses += 1
-            longest = min(_LONGEST_DELAY_S, _FIRST_DELAY_S * 2 ** min(failures, 10))
-            await asyncio.sleep(random.uniform(longest / 2, longest))  # noqa: S311
+    async def watch(self, on_update: Callable[[tuple[Endpoint, ...], int], None]) -> None:
+        """Call `on_update(endpoints, revision)` for every map, reconnecting as needed, until cancelled."""
 
-    async def _follow(self) -> bool:
-        """One stream, to its end; whether a map came."""
-        came = False
-        try:
-            async for newest in self._stub.WatchEndpoints(catalog_pb2.WatchEndpointsRequest()):
-                if not came and self.counters.losses:
-                    log.info("endpoint map is followed again", revision=newest.revision)
-                came = True
-                self._take(newest)
-            self._why = "the catalog ended the stream"
-        except grpc.aio.AioRpcError as error:
-            self._why = f"{error.code().name}: {error.details()}"
-        finally:
-            self.counters.connected = 0
-        if came or self.counters.losses == 0:
-            log.warning("endpoint map is not followed: the last one stands", reason=self._why)
-        return came
+        def on_message(message: catalog_pb2.EndpointMap) -> None:
+            self._store(message)
+            on_update(self.endpoints, self.revision)
 
-    def _take(self, newest: catalog_pb2.EndpointMap) -> None:
+        await watch_forever(
+            partial(self._stub.WatchEndpoints, catalog_pb2.WatchEndpointsRequest()),
+            on_message,
+            on_disconnect=self._on_disconnect,
+            backoff=_RECONNECT_BACKOFF,
+        )
+
+    def _store(self, message: catalog_pb2.EndpointMap) -> None:
         counters = self.counters
-        if newest.revision < counters.revision:
-            log.warning("endpoint map is older than the last one", revision=newest.revision, last=counters.revision)
-        self.endpoints = tuple(from_proto(Endpoint, endpoint) for endpoint in newest.endpoints)
-        counters.endpoints, counters.revision, counters.connected = len(self.endpoints), newest.revision, 1
+        if counters.losses and not counters.connected:
+            log.info("endpoint watch reconnected", revision=message.revision)
+        if message.revision < counters.revision:
+            # A catalog replica may lag. That is harmless, since missing workers keep their tunnels for a grace period.
+            log.warning("endpoint map is older than the last one", revision=message.revision, last=counters.revision)
+        self.endpoints = tuple(from_proto(Endpoint, endpoint) for endpoint in message.endpoints)
+        counters.endpoints = len(self.endpoints)
+        counters.revision = message.revision
+        counters.connected = 1
         counters.received += 1
-        self._apply(self.endpoints, newest.revision)
         self._received.set()
+
+    def _on_disconnect(self, reason: str) -> None:
+        if self.counters.connected or not self.counters.losses:  # Log once per outage.
+            log.warning("catalog unavailable; keeping the last endpoint map", catalog=self._target, reason=reason)
+        self._last_error = reason
+        self.counters.connected = 0
+        self.counters.losses += 1

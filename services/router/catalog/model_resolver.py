@@ -1,8 +1,7 @@
-"""What served names stand for: the catalog's answer, cached and refreshed in the background.
+"""Resolve a served model name to its variants, with a cache that is refreshed in the background.
 
-A name that is known is answered from memory at once, also while the catalog is away; only a name heard for the first
-time waits for the catalog. ModelResolver in use are looked at again every few seconds, and when the endpoint map changes (a
-worker that registers may add a variant). A name nobody asked for lately is forgotten.
+A variant is one exact build of a model, identified by its fingerprint. Only the first request for a name waits for the
+catalog, so known models keep working during a catalog outage.
 """
 
 from __future__ import annotations
@@ -10,132 +9,138 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import grpc
+from cachetools import LRUCache
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Model
 from libs.controller.wire.convert import from_proto
+from libs.counters import counter, gauge
 from libs.service.logs import get_logger
 from services.router.clock import Spawn
 
-_CALL_S = 2.0
-_NAMES = 1_024
-_FORGET_S = 600.0
-_UNKNOWN_S = 1.0  # how long an unknown name is believed to be one
-_AWAY_S = 0.5  # between two questions about a name that waits for the catalog
-_UNKNOWN = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
+_RPC_TIMEOUT_S = 2.0
+_MAX_ENTRIES = 1_024
+_IDLE_TTL_S = 600.0
+_NEGATIVE_TTL_S = 1.0  # How long an unknown name or a failed fetch is cached.
+_UNRESOLVED_RETRY_S = 0.5
+_UNKNOWN_NAME_CODES = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
 
 log = get_logger(__name__)
 
 
 class ModelUnresolvedError(Exception):
-    """The name was never heard of and the catalog does not answer."""
+    """The model name is not cached and the catalog is unavailable."""
 
 
 @dataclass
-class NameCounters:
-    """Exported as metrics."""
+class ResolverCounters:
+    """Exported as `segue_router_model_names_*`."""
 
-    known: int = field(default=0, metadata={"help": "Served names remembered", "kind": "gauge"})
-    asked: int = field(default=0, metadata={"help": "Names the catalog was asked for"})
-    failures: int = field(default=0, metadata={"help": "Questions the catalog did not answer"})
+    cached: int = gauge("Model names in the cache")
+    fetches: int = counter("ResolveName calls to the catalog")
+    failures: int = counter("Failed ResolveName calls")
 
 
 @dataclass(slots=True)
-class _Name:
-    models: tuple[Model, ...] | None  # None = away so far; () = unknown
-    heard_s: float
-    used_s: float
+class _Entry:
+    models: tuple[Model, ...] | None  # None if no fetch has succeeded; empty if the name is unknown.
+    fetched_at: float
+    used_at: float
 
 
 class ModelResolver:
-    """See the module. `changed` is called when waiting requests may have become possible."""
+    """A cache of `Catalog.ResolveName`. It calls `on_change` when a cached name's variants change."""
 
-    def __init__(self, channel: grpc.aio.Channel, refresh_s: float, spawn: Spawn, changed: Callable[[], None]) -> None:
-        self.counters = NameCounters()
+    def __init__(
+        self, channel: grpc.aio.Channel, refresh_s: float, spawn: Spawn, on_change: Callable[[], None]
+    ) -> None:
+        self.counters = ResolverCounters()
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._refresh_s = refresh_s
         self._spawn = spawn
-        self._changed = changed
-        self._names: dict[str, _Name] = {}
-        self._models: dict[str, Model] = {}
-        self._asking: dict[str, asyncio.Task[None]] = {}
-        self._kick = asyncio.Event()
+        self._on_change = on_change
+        self._entries: dict[str, _Entry] = {}
+        self._by_fingerprint: LRUCache[str, Model] = LRUCache(_MAX_ENTRIES)
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._refresh_requested = asyncio.Event()
 
     async def resolve(self, name: str) -> tuple[Model, ...]:
-        """The variants in order of preference; empty = unknown. Raises ModelUnresolvedError."""
+        """Return the name's variants in order of preference, or an empty tuple for an unknown name.
+
+        Raises:
+            ModelUnresolvedError: If the name is not cached and the catalog is unavailable.
+        """
         loop = asyncio.get_running_loop()
-        known = self._names.get(name)
-        stale = known is None or (not known.models and loop.time() - known.heard_s >= _UNKNOWN_S)
+        entry = self._entries.get(name)
+        stale = entry is None or (not entry.models and loop.time() - entry.fetched_at >= _NEGATIVE_TTL_S)
         if stale:
-            await self._ask_once(name)
-            known = self._names.get(name)
-        if known is None or known.models is None:
-            raise ModelUnresolvedError(f"model {name!r} was not heard of yet and the catalog does not answer")
-        known.used_s = loop.time()
-        return known.models
+            await self._fetch_shared(name)
+            entry = self._entries.get(name)
+        if entry is None or entry.models is None:
+            raise ModelUnresolvedError(f"model {name!r} is not cached and the catalog is unavailable")
+        entry.used_at = loop.time()
+        return entry.models
 
     def model(self, fingerprint: str) -> Model | None:
-        """A variant heard of before, also if its name has moved on since."""
-        return self._models.get(fingerprint)
+        """Return a previously resolved variant, even if no name refers to it any longer."""
+        return self._by_fingerprint.get(fingerprint)
 
-    def refresh(self) -> None:
-        """Look at the names in use soon."""
-        self._kick.set()
+    def request_refresh(self) -> None:
+        """Refresh all cached names without waiting for the next interval."""
+        self._refresh_requested.set()
 
     async def run(self) -> None:
-        """Keeps up with the names in use until cancelled."""
+        """Periodically refresh the names in use and evict idle ones, until cancelled."""
         while True:
-            away = any(name.models is None for name in self._names.values())
-            pause = _AWAY_S if away else self._refresh_s
+            unresolved = any(entry.models is None for entry in self._entries.values())
+            interval_s = _UNRESOLVED_RETRY_S if unresolved else self._refresh_s
             try:
-                async with asyncio.timeout(pause * random.uniform(0.7, 1.3)):  # noqa: S311
-                    await self._kick.wait()
+                async with asyncio.timeout(interval_s * random.uniform(0.7, 1.3)):  # noqa: S311
+                    await self._refresh_requested.wait()
             except TimeoutError:
                 pass
-            self._kick.clear()
+            self._refresh_requested.clear()
             now = asyncio.get_running_loop().time()
-            for name, entry in tuple(self._names.items()):
-                if now - entry.used_s > _FORGET_S:
-                    del self._names[name]
+            for name, entry in tuple(self._entries.items()):
+                if now - entry.used_at > _IDLE_TTL_S:
+                    self._entries.pop(name, None)
                     continue
-                await self._ask_once(name)
-            self.counters.known = len(self._names)
+                await self._fetch_shared(name)
+            self.counters.cached = len(self._entries)
 
-    async def _ask_once(self, name: str) -> None:
-        """One question at a time for each name; those who come meanwhile wait for its answer."""
-        asking = self._asking.get(name)
-        if asking is None:
-            asking = self._asking[name] = self._spawn(self._ask(name), "name")
-            asking.add_done_callback(lambda _: self._asking.pop(name))
-        # Not awaited itself: who waits may be cancelled, the question goes on.
-        await asyncio.wait({asking})
+    async def _fetch_shared(self, name: str) -> None:
+        """Fetch a name, or join the fetch that is already in flight for it."""
+        task = self._fetches.get(name)
+        if task is None:
+            task = self._fetches[name] = self._spawn(self._fetch(name), "resolve model name")
+            task.add_done_callback(lambda _: self._fetches.pop(name))
+        # Unlike a direct await, this leaves the shared task running if the caller is cancelled.
+        await asyncio.wait({task})
 
-    async def _ask(self, name: str) -> None:
-        self.counters.asked += 1
+    async def _fetch(self, name: str) -> None:
+        self.counters.fetches += 1
         loop = asyncio.get_running_loop()
-        old = self._names.get(name)
+        previous = self._entries.get(name)
         try:
-            answer = await self._stub.ResolveName(catalog_pb2.ResolveNameRequest(name=name), timeout=_CALL_S)
-            models: tuple[Model, ...] | None = tuple(from_proto(Model, model) for model in answer.models)
+            response = await self._stub.ResolveName(catalog_pb2.ResolveNameRequest(name=name), timeout=_RPC_TIMEOUT_S)
+            models: tuple[Model, ...] | None = tuple(from_proto(Model, model) for model in response.models)
         except grpc.aio.AioRpcError as error:
-            if error.code() in _UNKNOWN:
+            if error.code() in _UNKNOWN_NAME_CODES:
                 models = ()
             else:
                 self.counters.failures += 1
-                log.debug("catalog does not answer", code=error.code().name, detail=error.details())
-                if old is not None and old.models is not None:
+                log.debug("catalog unavailable", code=error.code().name, detail=error.details())
+                if previous is not None and previous.models is not None:
                     return
                 models = None
         now = loop.time()
-        self._names[name] = _Name(models, now, old.used_s if old is not None else now)
-        while len(self._names) > _NAMES:
-            del self._names[min(self._names, key=lambda key: self._names[key].used_s)]
+        self._entries[name] = _Entry(models, now, previous.used_at if previous is not None else now)
+        while len(self._entries) > _MAX_ENTRIES:
+            del self._entries[min(self._entries, key=lambda key: self._entries[key].used_at)]
         for model in models or ():
-            self._models[model.fingerprint] = model
-        while len(self._models) > _NAMES:
-            del self._models[next(iter(self._models))]
-        if old is not None and old.models != models and models is not None:
-            self._changed()
+            self._by_fingerprint[model.fingerprint] = model
+        if previous is not None and previous.models != models and models is not None:
+            self._on_change()

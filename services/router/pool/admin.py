@@ -68,7 +68,7 @@ class PoolAdmin:
             )
         log.info("an operator changes an endpoint's use", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
-        self._monitor.withhold()
+        self._monitor.update_routable(self._pool)
         self._uncovered.changed()
         writers = self._pool.status().pool.writers
         routes = sum(one.bound for one in writers if one.worker == worker and address in ("", one.address))
@@ -93,7 +93,7 @@ class PoolAdmin:
         if request.knobs:
             log.info("an operator changes the pool's policy", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
-            self._monitor.withhold()
+            self._monitor.update_routable(self._pool)
             self._uncovered.changed()
         return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
 

@@ -23,7 +23,7 @@ from libs.pool.readiness import Readiness
 from libs.service.channel import open_channel
 from libs.service.logs import get_logger
 from libs.service.transport import Transport
-from libs.tunnel import Carrier, Registry, Route, TunnelConfig
+from libs.tunnel import Carrier, Registry, Route, Tunnel, TunnelConfig
 from libs.tunnel.grpc_carrier import dial
 from services.router.workers.monitor import WorkerMonitor
 
@@ -57,7 +57,7 @@ class WorkerPool:
         self._metadata = ((ROUTER_KEY, router_id),)
         hooks = Hooks(
             merge=merge_deltas,
-            on_control=monitor.control,
+            on_control=self._on_control,
             on_writer_up=self._up,
             on_writer_lost=self._lost,
             on_warning=self._warned,
@@ -78,10 +78,6 @@ class WorkerPool:
         """A route to that process, its first payload on the way. Raises what TunnelPool.bind does."""
         return await self.pool.bind(WorkerTarget(worker, epoch), payload)
 
-    def can_bind(self, worker: str) -> bool:
-        """Whether an assignment for the worker would find a tunnel."""
-        return self.pool.can_bind(WorkerTarget(worker))
-
     def addresses(self, worker: str) -> Sequence[str]:
         """Where the endpoint map says that the worker listens, but for what an operator has taken out of use."""
         drained = self.pool.drained(worker)
@@ -97,10 +93,13 @@ class WorkerPool:
         finally:
             await channel.close(None)
 
+    def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
+        self._monitor.control_received(self.pool, tunnel, payload)
+
     def _up(self, writer: Writer) -> None:
         endpoint = writer.endpoint
         log.info("worker connected", worker=endpoint.worker, address=endpoint.address, writer=writer.writer)
-        self._monitor.up(writer.tunnel, endpoint.worker, endpoint.address, endpoint.incarnation)
+        self._monitor.tunnel_opened(self.pool, writer.tunnel, endpoint.worker, endpoint.address, endpoint.incarnation)
 
     def _lost(self, writer: Writer, loss: Loss) -> None:
         say, what = (log.info, "tunnel retired") if loss.orderly else (log.warning, "worker disconnected")
@@ -111,13 +110,13 @@ class WorkerPool:
             reason=loss.closed.reason.label,
             detail=loss.closed.detail,
         )
-        self._monitor.lost(writer.tunnel, loss.orderly)
+        self._monitor.tunnel_closed(writer.tunnel, loss.orderly)
 
     def _warned(self, warning: Warn) -> None:
         say = log.warning if warning.kind in _WARNINGS else log.info
         say("tunnel pool", notice=warning.kind.value, about=warning.about)
         # What the warning is about is happening just now.
-        asyncio.get_running_loop().call_soon(self._monitor.withhold)
+        asyncio.get_running_loop().call_soon(self._monitor.update_routable, self.pool)
 
 
 def pooled(endpoint: catalog_facts.Endpoint) -> Endpoint:

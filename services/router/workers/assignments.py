@@ -1,25 +1,14 @@
-"""Assignments on the wire: one route per offer on one of the tunnels to its worker, and what comes back on it.
+"""Send offers to workers and relay their responses to the router's state machine.
 
-The pool chooses the tunnel. Where it has none that leads to the process, it waits as its policy says, at most until the
-machine has given the offer up, or has the assignment go over a call of its own.
-
-A listener of each route hands replies and deltas to the machine: all that one frame holds, for whichever routes, in one
-turn. A small task per route waits beside it, for a result to be in order and for the end of the route. A route that
-ends without a result is a dropped route. What arrives is handed over in the loop's next turn, and a tunnel takes
-several to end: a result that came in with its last bytes still counts.
-
-The tunnels of a process that dies break one after the other. So a route that was lost with its tunnel is dropped only
-`settle_s` later: until then it may turn out that the process is lost, and a resume over the next tunnel would have been
-lost as well. (What such a loss says against a prompt the machine knows of dropped routes too: `drop_window_ms`.)
-
-An assignment that was cancelled keeps its route a little longer: its worker's last words (a late acceptance, a result)
-then reach the machine and are fenced and counted there, and the worker closes the route itself. Past `_LINGER_S` it is
-closed here.
+An assignment is one attempt to run a request on one worker. It has its own route, a logical stream on a multiplexed
+tunnel. The router sends an `Offer`. The worker sends an `OfferReply` and, if it accepts, `Delta`s with tokens and a
+final `Result`. A route that ends early is reported as `RouteDropped`, so that the request can be retried or resumed.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -27,7 +16,6 @@ from dataclasses import dataclass, field, replace
 from libs.controller.errors import EncodingError, WireError
 from libs.controller.protocol import (
     AssignmentId,
-    Cancel,
     Candidate,
     DeclineReason,
     Delta,
@@ -56,31 +44,27 @@ from services.router.tracing import RequestSpans
 from services.router.workers.direct_calls import DirectCallError, DirectCalls
 from services.router.workers.heartbeat_order import HeartbeatOrder
 
-_LINGER_S = 5.0
-SETTLE_S = 0.1
-"""The kernel closes all sockets of a process at once; what is between is two turns of a busy event loop."""
+_CANCEL_LINGER_S = 5.0
+_SETTLE_S = 0.1
 
 log = get_logger(__name__)
 
-Bind = Callable[[str, int, bytes], Awaitable[Route]]
-"""Worker, epoch and first payload to a route. Raises PoolError, ChannelFullError, TooManyRoutesError,
-PayloadTooLargeError."""
+OpenRoute = Callable[[str, int, bytes], Awaitable[Route]]
+"""Opens a route to (worker id, epoch) and sends its first payload. `WorkerPool.bind` implements it."""
 
 
 @dataclass(eq=False)
-class _Carried:
-    """One assignment and its route."""
+class _Assignment:
+    """The transport state of one assignment."""
 
-    assignment: AssignmentId
+    id: AssignmentId
     candidate: Candidate
     epoch: int
-    route: Route | None = None  # once it is open
-    opening: asyncio.Task[None] | None = None  # while it waits for one, or does without
-    over: bool = False  # the machine wants nothing more of it
-    ended: bool = False  # its result is here, and waits for a heartbeat
-    cancelled: bool = False  # the worker has been told, or will be when the route opens
-    linger: asyncio.TimerHandle | None = None
-    told: asyncio.Event = field(default_factory=asyncio.Event)  # that it is over
+    route: Route | None = None  # None while the route is opening, and for a direct call.
+    task: asyncio.Task[None] | None = None  # Set once the assignment's task has started.
+    closed: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
+    cancelled: bool = False
+    linger_timer: asyncio.TimerHandle | None = None
 
     @property
     def worker(self) -> str:
@@ -88,7 +72,12 @@ class _Carried:
 
 
 class Assignments:
-    """All of this process."""
+    """Perform the state machine's `SendOffer`, `SendCancel` and `CloseRoute` effects, with one task per assignment.
+
+    Attributes:
+        settle_s: The delay before a route on a broken tunnel is reported as dropped. A dying worker's tunnels break
+            one after another, and the delay keeps the request from resuming on a tunnel that is about to break too.
+    """
 
     def __init__(
         self,
@@ -96,115 +85,106 @@ class Assignments:
         fleet: Fleet,
         spans: RequestSpans,
         feed: Callable[[RouterEvent], None],
-        bind: Bind,
-        direct: DirectCalls,
+        open_route: OpenRoute,
+        direct_calls: DirectCalls,
         spawn: Spawn,
-        order: HeartbeatOrder,
+        heartbeat_order: HeartbeatOrder,
     ) -> None:
+        self.settle_s = _SETTLE_S
         self._codec = codec
         self._fleet = fleet
         self._spans = spans
         self._feed = feed
-        self._bind = bind
-        self._direct = direct
+        self._open_route = open_route
+        self._direct_calls = direct_calls
         self._spawn = spawn
-        self._order = order
-        self._carried: dict[AssignmentId, _Carried] = {}
-        self.settle_s = SETTLE_S
+        self._heartbeat_order = heartbeat_order
+        self._active: dict[AssignmentId, _Assignment] = {}
 
     def __len__(self) -> int:
-        """Assignments with a route, or about to have one."""
-        return len(self._carried)
-
-    # --- effects ---
+        return len(self._active)
 
     def offer(self, effect: SendOffer) -> None:
-        """Opens a route and sends the offer; feeds RouteDropped where that cannot be done."""
+        """Start sending an offer. A failure to send it is reported as `RouteDropped`."""
         offer = effect.offer
-        headers = self._spans.offered(offer)
+        headers = self._spans.start_offer(offer)
         request = replace(offer.request, trace=TraceContext(headers.traceparent, headers.tracestate))
-        carried = _Carried(offer.assignment, offer.candidate, offer.epoch)
-        self._carried[offer.assignment] = carried
-        self._spawn(self._carry(carried, replace(offer, request=request)), "assignment")
+        assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch)
+        self._active[assignment.id] = assignment
+        self._spawn(self._run(assignment, replace(offer, request=request)), "assignment")
 
     def cancel(self, effect: SendCancel) -> None:
-        """Tells the worker on the assignment's route; without one there is nobody to tell, or nothing to be told."""
-        carried = self._carried.get(effect.cancel.assignment)
-        if carried is not None:
-            carried.cancelled = True
-            if carried.route is not None:
-                self._send_cancel(carried.route, effect.cancel)
+        """Send a cancel message to the worker. Without an open route, the `close` that follows stops the work."""
+        assignment = self._active.get(effect.cancel.assignment)
+        if assignment is None:
+            return
+        assignment.cancelled = True
+        if assignment.route is not None:
+            try:
+                assignment.route.try_send(self._codec.encode(effect.cancel))
+            except ChannelFullError:
+                assignment.route.close(CloseReason.CANCELLED)  # A close bypasses the full queue and also cancels.
+            except RouteClosedError:
+                return
 
     def close(self, effect: CloseRoute) -> None:
-        """The machine wants nothing more of the assignment."""
-        self._spans.answered(effect.assignment, "over")
-        carried = self._carried.get(effect.assignment)
-        if carried is None or carried.over:
+        """Release the route or direct call of an assignment that has ended."""
+        self._spans.finish_offer(effect.assignment, "abandoned")
+        assignment = self._active.get(effect.assignment)
+        if assignment is None or assignment.closed.is_set():
             return
-        carried.over = True
-        carried.told.set()
-        if carried.route is None:
-            if carried.opening is not None and carried.opening is not asyncio.current_task():
-                carried.opening.cancel()  # nothing was bound, and nothing will be
-            return
-        if carried.cancelled:
+        assignment.closed.set()
+        if assignment.route is None:
+            if assignment.task is not None and assignment.task is not asyncio.current_task():
+                assignment.task.cancel()
+        elif assignment.cancelled:
+            # Leave the worker time to close the route, so that its late messages are still seen and counted.
             loop = asyncio.get_running_loop()
-            carried.linger = loop.call_later(_LINGER_S, carried.route.close, CloseReason.CANCELLED)
+            assignment.linger_timer = loop.call_later(_CANCEL_LINGER_S, assignment.route.close, CloseReason.CANCELLED)
         else:
-            carried.route.close(CloseReason.DONE)
+            assignment.route.close(CloseReason.DONE)
 
-    # --- one assignment ---
-
-    async def _carry(self, carried: _Carried, offer: Offer) -> None:
+    async def _run(self, assignment: _Assignment, offer: Offer) -> None:
+        """Send the offer and relay the worker's messages until the assignment ends."""
+        assignment.task = asyncio.current_task()
         try:
-            route = await self._open(carried, offer)
-            if route is not None:
-                await self._hear(carried, route)
-        finally:
-            if carried.linger is not None:
-                carried.linger.cancel()
-            if carried.route is not None:
-                carried.route.close(CloseReason.CANCELLED)
-            if self._carried.get(carried.assignment) is carried:
-                del self._carried[carried.assignment]
-
-    async def _open(self, carried: _Carried, offer: Offer) -> Route | None:
-        if carried.over:
-            return None
-        carried.opening = asyncio.current_task()
-        try:
-            route = await self._bind(carried.worker, offer.epoch, self._codec.encode(offer))
+            if assignment.closed.is_set():
+                return
+            assignment.route = await self._open_route(assignment.worker, offer.epoch, self._codec.encode(offer))
         except GoDirectError:
-            await self._go_direct(carried, offer)
-            return None
+            await self._relay_direct_call(assignment, offer)
         except (PoolError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
-            self._drop(carried, str(error))
-            return None
+            self._report_dropped(assignment, str(error))
         except EncodingError as error:
             log.error("offer cannot be encoded", request_id=offer.assignment.request_id, exc_info=error)
-            self._drop(carried, str(error))
-            return None
-        carried.route = route
-        return route
+            self._report_dropped(assignment, str(error))
+        else:
+            await self._relay_route(assignment, assignment.route)
+        finally:
+            if assignment.linger_timer is not None:
+                assignment.linger_timer.cancel()
+            if assignment.route is not None:
+                assignment.route.close(CloseReason.CANCELLED)
+            if self._active.get(assignment.id) is assignment:
+                del self._active[assignment.id]
 
-    async def _go_direct(self, carried: _Carried, offer: Offer) -> None:
+    async def _relay_direct_call(self, assignment: _Assignment, offer: Offer) -> None:
         try:
-            async with aclosing(self._direct.run(offer)) as answers:
-                async for value in answers:
-                    if not self._heard(carried, value):
+            async with aclosing(self._direct_calls.run(offer)) as messages:
+                async for message in messages:
+                    if not self._dispatch(assignment, message):
                         return
         except DirectCallError as error:
-            self._drop(carried, f"direct call: {error}")
+            self._report_dropped(assignment, f"direct call: {error}")
             return
-        self._drop(carried, "the direct call ended without a result")
+        self._report_dropped(assignment, "the direct call ended without a result")
 
-    async def _hear(self, carried: _Carried, route: Route) -> None:
-        """Until the route has ended, or nothing more is wanted of it."""
-        behind: list[bytes] = []
-        # Ends with the route at the latest: its tunnel watches the peer.
-        while (result := await self._overhear(carried, route, behind)) is not None:
-            await self._in_order(carried, result)
-            if carried.over:
+    async def _relay_route(self, assignment: _Assignment, route: Route) -> None:
+        backlog: deque[bytes] = deque()
+        # This repeats only if the state machine ignores a result, for example one with the wrong epoch.
+        while (result := await self._relay_until_result(assignment, route, backlog)) is not None:
+            await self._dispatch_after_heartbeat(assignment, result)
+            if assignment.closed.is_set():
                 return
         closed = route.closed
         if closed is None:
@@ -212,97 +192,89 @@ class Assignments:
         if closed.reason is CloseReason.PEER_LOST:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.settle_s):
-                    await carried.told.wait()
-        self._drop(carried, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
+                    await assignment.closed.wait()
+        self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
 
-    async def _overhear(self, carried: _Carried, route: Route, behind: list[bytes]) -> Result | None:
-        """Hands messages to the machine as they come, up to a result, which may have to wait: what came ``behind`` it
-        waits too. None: none is to come.
+    async def _relay_until_result(self, assignment: _Assignment, route: Route, backlog: deque[bytes]) -> Result | None:
+        """Dispatch messages up to the next result and return it, or return None if the route or assignment ends first.
+
+        Messages are dispatched from a route listener, which avoids waking a task for every token. Payloads that
+        arrived after the result remain in `backlog`.
         """
-        found: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
 
-        def heard(payloads: list[bytes]) -> None:
-            if found.done():
+        def process_backlog() -> None:
+            while backlog and not outcome.done():
+                message = self._decode(assignment, backlog.popleft())
+                if isinstance(message, Result):
+                    outcome.set_result(message)
+                elif message is None or not self._dispatch(assignment, message):
+                    outcome.set_result(None)
+
+        def on_payloads(payloads: list[bytes]) -> None:
+            if outcome.done():
                 return
+            if not payloads:  # The route has closed.
+                outcome.set_result(None)
+            backlog.extend(payloads)
             try:
-                for index, payload in enumerate(payloads, 1):
-                    value = self._decoded(carried, payload)
-                    if isinstance(value, Result):
-                        behind[:] = payloads[index:]
-                        found.set_result(value)
-                        break
-                    if value is None or not self._heard(carried, value):
-                        found.set_result(None)
-                        break
-                else:
-                    if payloads:
-                        return
-                    found.set_result(None)  # the route has ended
+                process_backlog()
             except Exception as error:
-                found.set_exception(error)  # for the task, whose owner must hear of it
-            route.stop_listening()
+                outcome.set_exception(error)  # Raise it in the supervised task rather than in the tunnel.
+            if outcome.done():
+                route.stop_listening()
 
-        if behind:
-            heard(behind.copy())
-        if not found.done():
-            route.listen(heard)
+        process_backlog()
+        if not outcome.done():
+            route.listen(on_payloads)
         try:
-            return await found
+            return await outcome
         finally:
             route.stop_listening()
 
-    def _decoded(self, carried: _Carried, payload: bytes) -> TunnelValue | None:
-        """None: it was refused, and the assignment dropped."""
+    def _decode(self, assignment: _Assignment, payload: bytes) -> TunnelValue | None:
+        """Decode a payload. If it is invalid, drop the assignment and return None."""
         try:
             return self._codec.decode(payload)
         except WireError as error:
-            log.warning("message of a worker refused", worker=carried.worker, reason=error.reason)
-            self._drop(carried, f"a message was refused: {error.reason}")
+            log.warning("invalid message from worker", worker=assignment.worker, reason=error.reason)
+            self._report_dropped(assignment, f"invalid message: {error.reason}")
             return None
 
-    async def _in_order(self, carried: _Carried, result: Result) -> None:
-        """A result, once the heartbeat before it was heard."""
-        taken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    async def _dispatch_after_heartbeat(self, assignment: _Assignment, result: Result) -> None:
+        dispatched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def take() -> None:
-            if not taken.done():
-                taken.set_result(None)
-                carried.ended = False
-                self._heard(carried, result)
+        # Dispatching inside the callback puts the result ahead of a `WorkerUnavailable` event that releases it.
+        def dispatch() -> None:
+            if not dispatched.done():
+                dispatched.set_result(None)
+                self._dispatch(assignment, result)
 
-        carried.ended = True
-        self._order.after(carried.worker, carried.epoch, result.heartbeat, take)
-        await taken
+        self._heartbeat_order.call_after(assignment.worker, assignment.epoch, result.heartbeat, dispatch)
+        await dispatched
 
-    def _heard(self, carried: _Carried, value: TunnelValue) -> bool:
-        match value:
+    def _dispatch(self, assignment: _Assignment, message: TunnelValue) -> bool:
+        """Feed a worker's message to the state machine and return whether to keep reading."""
+        match message:
             case OfferReply():
-                self._fleet.observe_reply(carried.worker, value, now_ms())
-                if value.reason is DeclineReason.PREFIX_GONE and value.epoch == carried.epoch:
-                    self._fleet.invalidate_prefix(carried.candidate)
-                reason = "accepted" if value.accepted else value.reason.name.lower()
-                self._spans.answered(value.assignment, reason)
-                self._feed(ReplyReceived(carried.worker, value))
-                # A late acceptance of what is over: the machine has asked for another cancel; its result is awaited.
-                return value.accepted or not carried.over
+                self._fleet.observe_reply(assignment.worker, message, now_ms())
+                if message.reason is DeclineReason.PREFIX_GONE and message.epoch == assignment.epoch:
+                    self._fleet.invalidate_prefix(assignment.candidate)
+                outcome = "accepted" if message.accepted else message.reason.name.lower()
+                self._spans.finish_offer(message.assignment, outcome)
+                self._feed(ReplyReceived(assignment.worker, message))
+                # A late acceptance triggers another cancel, to which the worker will respond with a result.
+                return message.accepted or not assignment.closed.is_set()
             case Delta():
-                self._feed(DeltaReceived(carried.worker, value))
+                self._feed(DeltaReceived(assignment.worker, message))
             case Result():
-                self._feed(ResultReceived(carried.worker, value))
-                return not carried.over
+                self._feed(ResultReceived(assignment.worker, message))
+                return not assignment.closed.is_set()
             case _:
                 self._codec.counts["out-of-place"] += 1
         return True
 
-    def _drop(self, carried: _Carried, reason: str) -> None:
-        if not carried.over and not carried.ended:
-            carried.over = True
-            self._feed(RouteDropped(carried.assignment, carried.worker, carried.epoch, reason))
-
-    def _send_cancel(self, route: Route, cancel: Cancel) -> None:
-        try:
-            route.try_send(self._codec.encode(cancel))
-        except ChannelFullError:
-            route.close(CloseReason.CANCELLED)  # passes a full channel, and says the same
-        except RouteClosedError:
-            return
+    def _report_dropped(self, assignment: _Assignment, reason: str) -> None:
+        if not assignment.closed.is_set():
+            assignment.closed.set()
+            self._feed(RouteDropped(assignment.id, assignment.worker, assignment.epoch, reason))

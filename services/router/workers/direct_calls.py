@@ -1,7 +1,6 @@
-"""Round the tunnel pool: one assignment over a `Generate` call of its own to its worker, where policy says so.
+"""Run an offer through a dedicated `Worker.Generate` call instead of a tunnel.
 
-The worker's answers are the same values as on a tunnel. The call lives as long as the assignment: giving it up cancels
-the call, and with it the work at the worker.
+This is the fallback when no tunnel reaches the worker and the pool's `no_coverage` policy is `direct`.
 """
 
 from __future__ import annotations
@@ -18,41 +17,45 @@ from libs.service.channel import open_channel
 from libs.service.errors import read_error
 from libs.service.transport import Transport
 
-Answer = OfferReply | Delta | Result
+WorkerMessage = OfferReply | Delta | Result
 
-_SHAPES: dict[str, type[Answer]] = {"accepted": OfferReply, "delta": Delta, "result": Result}
+_MESSAGE_TYPES: dict[str, type[WorkerMessage]] = {"accepted": OfferReply, "delta": Delta, "result": Result}
 
 
 class DirectCallError(Exception):
-    """The call could not be made, or broke; says why."""
+    """The call could not be started or failed midway."""
 
 
 class DirectCalls:
-    """`addresses`: where a worker listens and may be called. Each attempt of a request takes the next one."""
+    """Call workers at the addresses from `addresses(worker_id)`. Successive attempts rotate through them."""
 
     def __init__(self, transport: Transport, addresses: Callable[[str], Sequence[str]]) -> None:
-        self.made = 0
+        self.call_count = 0
         self._transport = transport
         self._addresses = addresses
 
-    async def run(self, offer: Offer) -> AsyncGenerator[Answer, None]:
-        """The worker's answers, a decline included, to the end. Raises DirectCallError. Close it to give up."""
+    async def run(self, offer: Offer) -> AsyncGenerator[WorkerMessage, None]:
+        """Yield the same messages that a tunnel would carry. Closing the generator cancels the work on the worker.
+
+        Raises:
+            DirectCallError: If the worker has no usable address or the call fails.
+        """
         worker = offer.candidate.worker
         addresses = self._addresses(worker)
         if not addresses:
-            raise DirectCallError(f"worker {worker} is not in the endpoint map, or taken out of use")
+            raise DirectCallError(f"worker {worker} is not in the endpoint map, or is drained")
         address = addresses[offer.assignment.attempt % len(addresses)]
-        self.made += 1
-        name = worker if self._transport.mutual else ""
-        channel = open_channel(address, self._transport, server_name=name)
+        self.call_count += 1
+        server_name = worker if self._transport.mutual else ""
+        channel = open_channel(address, self._transport, server_name=server_name)
         try:
             stub: Any = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-            async for event in stub.Generate(_asked(offer), timeout=offer.request.deadline_ms / 1_000):
+            async for event in stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000):
                 kind = event.WhichOneof("event")
-                if kind in _SHAPES:
-                    yield from_proto(_SHAPES[kind], getattr(event, kind))
+                if kind in _MESSAGE_TYPES:
+                    yield from_proto(_MESSAGE_TYPES[kind], getattr(event, kind))
         except grpc.aio.AioRpcError as error:
-            declined = _declined(offer, error)
+            declined = _decline_reply(offer, error)
             if declined is None:
                 raise DirectCallError(f"{error.code().name}: {error.details()}") from None
             yield declined
@@ -60,23 +63,23 @@ class DirectCalls:
             await channel.close(None)
 
 
-def _asked(offer: Offer) -> worker_pb2.WorkerGenerateRequest:
+def _generate_request(offer: Offer) -> worker_pb2.WorkerGenerateRequest:
     request = to_proto(offer.request)
     assert isinstance(request, common_pb2.GenerationRequest)
-    asked = worker_pb2.WorkerGenerateRequest(
+    message = worker_pb2.WorkerGenerateRequest(
         request=request, fingerprint=offer.fingerprint, attempt=offer.assignment.attempt
     )
     for node in offer.chain:
-        shown = to_proto(node)
-        assert isinstance(shown, catalog_pb2.ChunkEntry)
-        asked.chain.append(shown)
-    return asked
+        entry = to_proto(node)
+        assert isinstance(entry, catalog_pb2.ChunkEntry)
+        message.chain.append(entry)
+    return message
 
 
-def _declined(offer: Offer, error: grpc.aio.AioRpcError) -> OfferReply | None:
-    """What a tunnel would have carried as a decline comes as a status."""
-    known = read_error(error)
-    reason = DeclineReason.__members__.get(known.values.get("reason", ""))
-    if known.reason != "DECLINED" or reason is None:
+def _decline_reply(offer: Offer, error: grpc.aio.AioRpcError) -> OfferReply | None:
+    """Convert a DECLINED status to an offer reply. Return None for any other error."""
+    details = read_error(error)
+    reason = DeclineReason.__members__.get(details.values.get("reason", ""))
+    if details.reason != "DECLINED" or reason is None:
         return None
-    return OfferReply(offer.assignment, offer.epoch, False, reason, known.values.get("detail", ""))
+    return OfferReply(offer.assignment, offer.epoch, False, reason, details.values.get("detail", ""))

@@ -1,66 +1,65 @@
-"""A result is not acted on before the heartbeat that its worker sent before it.
+"""Delay a request's result until the heartbeat that the worker sent before it has arrived.
 
-The heartbeat says what the ended assignment left resident, and whoever hears of the end may send its next turn at
-once. On one tunnel the one comes before the other; over two tunnels the result may overtake. So it names the heartbeat,
-and waits for it here, within `patience_s`, and no longer than its worker's process lasts. Where the heartbeat was lost
-with its tunnel, the first one on the next tunnel is a later one, and says the same.
+That heartbeat reports the prefix that the request left in the worker's KV cache. The client may send its next turn as
+soon as it has the result, and the router needs the prefix to send that turn to the same worker. The two messages can
+travel on different tunnels, so each result carries the sequence number of its heartbeat.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-PATIENCE_S = 0.05
+from libs.controller.discovery import Registry
+
+_TIMEOUT_S = 0.05
 
 
 @dataclass(slots=True, eq=False)
-class _Kept:
+class _Waiter:
     epoch: int
     sequence: int
-    then: Callable[[], None]
+    callback: Callable[[], None]
     timer: asyncio.TimerHandle
 
 
 class HeartbeatOrder:
-    """`missing(worker, epoch, sequence)`: whether this heartbeat of the process is still to come."""
+    """Run callbacks once a given heartbeat has arrived, its worker is lost, or `timeout_s` has passed."""
 
-    def __init__(self, missing: Callable[[str, int, int], bool]) -> None:
-        self.patience_s = PATIENCE_S
-        self._missing = missing
-        self._kept: dict[str, list[_Kept]] = {}
+    def __init__(self, registry: Registry) -> None:
+        self.timeout_s = _TIMEOUT_S
+        self._registry = registry
+        self._waiters: dict[str, list[_Waiter]] = {}
 
     def __len__(self) -> int:
-        """Results that wait."""
-        return sum(map(len, self._kept.values()))
+        return sum(map(len, self._waiters.values()))
 
-    def after(self, worker: str, epoch: int, sequence: int, then: Callable[[], None]) -> None:
-        """Calls `then` once: now, where that heartbeat was heard or none was named, or when it is."""
-        if not sequence or not self._missing(worker, epoch, sequence):
-            return then()
-        timer = asyncio.get_running_loop().call_later(self.patience_s, self.heard, worker, sequence)
-        self._kept.setdefault(worker, []).append(_Kept(epoch, sequence, then, timer))
-        return None
-
-    def heard(self, worker: str, sequence: int = 0) -> None:
-        """A heartbeat came, or those up to `sequence` are waited for no longer."""
-        self._release(
-            worker, lambda kept: kept.sequence > sequence and self._missing(worker, kept.epoch, kept.sequence)
-        )
-
-    def gone(self, worker: str) -> None:
-        """The process is lost, and with it every heartbeat under way."""
-        self._release(worker, lambda _kept: False)
-
-    def _release(self, worker: str, stays: Callable[[_Kept], bool]) -> None:
-        waiting = self._kept.pop(worker, None)
-        if waiting is None:
+    def call_after(self, worker: str, epoch: int, sequence: int, callback: Callable[[], None]) -> None:
+        """Call `callback` after heartbeat `sequence` of a worker process, or now if that has already arrived."""
+        if not self._is_outstanding(worker, epoch, sequence):
+            callback()
             return
-        still = [kept for kept in waiting if stays(kept)]
-        if still:
-            self._kept[worker] = still
-        for kept in waiting:
-            if kept not in still:
-                kept.timer.cancel()
-                kept.then()
+        timer = asyncio.get_running_loop().call_later(self.timeout_s, self.release, worker, sequence)
+        self._waiters.setdefault(worker, []).append(_Waiter(epoch, sequence, callback, timer))
+
+    def release(self, worker: str, give_up_through: float = 0) -> None:
+        """Run the callbacks whose heartbeat has arrived or has a sequence number up to `give_up_through`."""
+        ready = []
+        for waiter in self._waiters.pop(worker, ()):
+            if waiter.sequence > give_up_through and self._is_outstanding(worker, waiter.epoch, waiter.sequence):
+                self._waiters.setdefault(worker, []).append(waiter)
+            else:
+                ready.append(waiter)
+        for waiter in ready:
+            waiter.timer.cancel()
+            waiter.callback()
+
+    def release_all(self, worker: str) -> None:
+        """Run all callbacks of a lost worker, whose heartbeats will never arrive."""
+        self.release(worker, give_up_through=math.inf)
+
+    def _is_outstanding(self, worker: str, epoch: int, sequence: int) -> bool:
+        record = self._registry.record(worker)
+        return record is not None and record.epoch == epoch and record.sequence < sequence

@@ -1,20 +1,17 @@
-"""What this router knows of its workers: tunnels and heartbeats into the discovery registry, its effects carried out.
+"""Track the liveness, load and cached prefixes of workers from their tunnels and heartbeats.
 
-Heartbeats come on the control route of the elected tunnel. What the registry accepts goes to the fleet (load, costs,
-residency), what it concludes (a worker is unavailable) to the router machine, at once: a broken tunnel is a loss the
-moment it is seen, not when a timer says so.
-
-A worker has several tunnels and its heartbeats come on one of them. Which process the others lead to is inferred from
-it, and the pool is told: tunnels that came up under the same address lead to the same process, unless they were heard
-to lead to another.
+A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
+tunnels (long-lived gRPC streams) to each process and elects one of them to carry the heartbeats.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+from cachetools import LRUCache
 
 from libs.controller import discovery
 from libs.controller.catalog_facts import Endpoint
@@ -33,34 +30,41 @@ from libs.controller.errors import WireError
 from libs.controller.knobs import DiscoveryKnobs
 from libs.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
 from libs.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent
+from libs.controller.router.machine import RouterMachine
 from libs.controller.routing.bursts import updated_prefixes
 from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
+from libs.pool.model import WorkerTarget
+from libs.pool.pool import TunnelPool
 from libs.service.logs import get_logger
 from libs.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from services.router.clock import now_ms
 from services.router.workers.heartbeat_order import HeartbeatOrder
 
-_RETRY_S = 0.1
+_CONTROL_RETRY_S = 0.1
+_CHECKS_PER_EXPIRY = 10
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Known:
-    """A tunnel that is up. `epoch`: the process it leads to, as told to the pool; 0 = not yet."""
-
+class _OpenTunnel:
     tunnel: Tunnel
     worker: str
     address: str
-    epoch: int = 0
+    epoch: int = 0  # The epoch reported to the pool, or 0 until a heartbeat has confirmed one.
 
 
 class WorkerMonitor:
-    """See the module.
+    """Feed tunnel events and heartbeats to the discovery registry and apply its effects.
 
-    `waiting`: requests that wait for capacity; `awaited`: prefixes that requests are held for; `identify`: the process
-    that a tunnel leads to; `takes`: whether a worker's tunnels take new routes.
+    The tunnel pool calls the monitor, and passes itself to the methods that query or update it.
+
+    Attributes:
+        registry: The live worker processes and their tunnels.
+        fleet: The load, costs and cached prefixes of each worker, on which routing is based.
+        order: The results that are waiting for a heartbeat.
+        losses: The number of workers that became unavailable, by reason.
     """
 
     def __init__(
@@ -68,132 +72,138 @@ class WorkerMonitor:
         knobs: DiscoveryKnobs,
         fleet: Fleet,
         codec: TunnelCodec,
+        machine: RouterMachine,
         feed: Callable[[RouterEvent], None],
-        *,
-        waiting: Callable[[], int],
-        awaited: Callable[[], Collection[str]],
-        identify: Callable[[Tunnel, int], None],
-        takes: Callable[[str], bool],
     ) -> None:
         self.registry = discovery.Registry(knobs)
-        self.order = HeartbeatOrder(self._missing)
         self.fleet = fleet
+        self.order = HeartbeatOrder(self.registry)
         self.losses: Counter[str] = Counter()
         self.codec = codec
+        self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
-        self._waiting = waiting
-        self._awaited = awaited
-        self._identify = identify
-        self._takes = takes
-        self._tunnels: dict[int, _Known] = {}
+        self._tunnels: dict[int, _OpenTunnel] = {}
+        self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
 
-    def listed(self, endpoints: Sequence[Endpoint]) -> None:
-        """The current endpoint map."""
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
+        """Record which workers are registered in the catalog."""
         self.registry.set_listed(frozenset(endpoint.worker for endpoint in endpoints))
 
-    def up(self, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
-        """A tunnel to a worker is up; the process is the one that the map had when it was dialled."""
+    def tunnel_opened(self, pool: TunnelPool, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
+        """Register a new tunnel. `epoch` is the one that the endpoint map listed when the tunnel was dialed."""
         record = self.registry.record(worker)
         if record is not None and record.epoch > epoch and address in self._addresses(record):
-            epoch = record.epoch  # the map is behind
-        self._tunnels[tunnel.tunnel_id] = _Known(tunnel, worker, address)
-        self._obey(self.registry.tunnel_opened(tunnel.tunnel_id, worker, now_ms(), epoch))
-        self._infer(worker)
+            epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
+        self._tunnels[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
+        self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, now_ms(), epoch))
+        self._identify_tunnels(pool, worker)
 
-    def lost(self, tunnel: Tunnel, orderly: bool) -> None:
-        """It is gone."""
+    def tunnel_closed(self, tunnel: Tunnel, orderly: bool) -> None:
+        """Remove a tunnel. Its worker becomes unavailable immediately if this was the last one."""
         self._tunnels.pop(tunnel.tunnel_id, None)
-        self._obey(self.registry.tunnel_closed(tunnel.tunnel_id, now_ms(), orderly))
+        self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, now_ms(), orderly))
 
-    def control(self, tunnel: Tunnel, payload: bytes) -> None:
-        """A message on the control route."""
+    def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
+        """Handle a tunnel's control message, which should be a heartbeat."""
         try:
-            value = self.codec.decode(payload)
+            message = self.codec.decode(payload)
         except WireError as error:
-            log.warning("control message refused", peer=tunnel.peer, reason=error.reason)
+            log.warning("invalid control message from worker", peer=tunnel.peer, reason=error.reason)
             return
-        if isinstance(value, Heartbeat):
-            self._obey(self.registry.heartbeat_received(tunnel.tunnel_id, value, now_ms()))
-            self._infer(value.worker)
-            self.order.heard(value.worker)
-        else:
+        if not isinstance(message, Heartbeat):
             self.codec.counts["out-of-place"] += 1
+            return
+        for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, now_ms()):
+            if isinstance(effect, HeartbeatAccepted):
+                self._on_heartbeat(pool, effect)
+            else:
+                self._apply([effect])
+        self._identify_tunnels(pool, message.worker)
+        self.order.release(message.worker)
 
-    def withhold(self) -> None:
-        """Whether workers' tunnels take new routes may have changed."""
+    def update_routable(self, pool: TunnelPool) -> None:
+        """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
         for worker in self.fleet.views():
-            self.fleet.withhold(worker, not self._takes(worker))
+            self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
 
     async def run(self) -> None:
-        """Looks for silent workers, several times per expiry, until cancelled."""
-        every_s = self.registry.knobs.expiry_ms / 10_000
+        """Check for heartbeat timeouts until cancelled."""
+        interval_s = self.registry.knobs.expiry_ms / 1_000 / _CHECKS_PER_EXPIRY
         while True:
-            await asyncio.sleep(every_s)
-            self._obey(self.registry.tick(now_ms()))
+            await asyncio.sleep(interval_s)
+            self._apply(self.registry.tick(now_ms()))
 
-    def _obey(self, effects: Sequence[DiscoveryEffect]) -> None:
+    def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
         for effect in effects:
             match effect:
                 case Elect():
-                    self._tell(effect.tunnel, ElectTunnel(effect.term))
+                    self._send_control(effect.tunnel, ElectTunnel(effect.term))
                 case AskSnapshot():
-                    self._tell(effect.tunnel, SnapshotRequest())
-                case HeartbeatAccepted():
-                    self._observe(effect)
+                    self._send_control(effect.tunnel, SnapshotRequest())
                 case WorkerRemoved():
                     self.fleet.forget(effect)
                 case RoutesEnded():
-                    pass  # each of them says so itself
+                    pass  # `Assignments` reports each closed route itself.
                 case WorkerUnavailable():
-                    self.order.gone(effect.worker)
-                    self.losses[effect.loss.value] += 1
-                    # Who leaves in order is no reason to look.
-                    say = log.info if effect.loss is Loss.RETIRED else log.warning
-                    say("worker unavailable", worker=effect.worker, epoch=effect.epoch, reason=effect.loss.value)
+                    self.order.release_all(effect.worker)
+                    self._report_loss(effect)
                     self._feed(effect)
 
-    def _observe(self, observed: HeartbeatAccepted) -> None:
-        self.fleet.observe(observed, now_ms())
-        heartbeat = observed.heartbeat
-        told = updated_prefixes(heartbeat, self._awaited())
-        if told:
-            self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, told))
-        self.fleet.withhold(heartbeat.worker, not self._takes(heartbeat.worker))
+    def _report_loss(self, event: WorkerUnavailable) -> None:
+        """Log and count a loss once per outage.
+
+        A restarting worker accepts tunnels before it has a new epoch. The registry attributes them to the dead epoch
+        from the endpoint map, and so reports that epoch as lost again.
+        """
+        if self._reported_lost_epochs.get(event.worker) == event.epoch:
+            return
+        self._reported_lost_epochs[event.worker] = event.epoch
+        self.losses[event.loss.value] += 1
+        emit = log.info if event.loss is Loss.RETIRED else log.warning
+        emit("worker unavailable", worker=event.worker, epoch=event.epoch, reason=event.loss.value)
+
+    def _on_heartbeat(self, pool: TunnelPool, accepted: HeartbeatAccepted) -> None:
+        """Update the fleet, and wake the requests that wait for a prefix or for capacity."""
+        heartbeat = accepted.heartbeat
+        self._reported_lost_epochs.pop(heartbeat.worker, None)
+        self.fleet.observe(accepted, now_ms())
+        if prefixes := updated_prefixes(heartbeat, self._machine.awaited_prefixes):
+            self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
+        self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
         view = self.fleet.view(heartbeat.worker)
-        if self._waiting() and view is not None and not view.draining:
-            # Level-triggered: a waiter that cannot use the slot passes it on, so saying one too many costs a plan.
+        if self._machine.waiting and view is not None and not view.draining:
+            # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
             self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
 
-    def _infer(self, worker: str) -> None:
-        """Once a process was heard, its other tunnels are known too."""
+    def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
+        """Tell the pool which epoch each of the worker's tunnels reaches.
+
+        Only one tunnel carries heartbeats. Unidentified tunnels to the same address are assumed to share its epoch.
+        """
         record = self.registry.record(worker)
         if record is None or not record.sequence:
             return
         addresses = self._addresses(record)
-        for number, known in self._tunnels.items():
-            if known.worker == worker and not known.epoch and known.address in addresses:
-                self._obey(self.registry.rebind_tunnel(number, record.epoch))
-        for number in record.tunnels:
-            known = self._tunnels[number]
-            if known.epoch != record.epoch:
-                known.epoch = record.epoch
-                # The pool may be in the middle of publishing it.
-                asyncio.get_running_loop().call_soon(self._identify, known.tunnel, record.epoch)
-
-    def _missing(self, worker: str, epoch: int, sequence: int) -> bool:
-        record = self.registry.record(worker)
-        return record is not None and record.epoch == epoch and record.sequence < sequence
+        for tunnel_id, entry in self._tunnels.items():
+            if entry.worker == worker and not entry.epoch and entry.address in addresses:
+                self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
+        for tunnel_id in record.tunnels:
+            entry = self._tunnels[tunnel_id]
+            if entry.epoch != record.epoch:
+                entry.epoch = record.epoch
+                # Deferred because this may run inside the pool's own callback for the new tunnel.
+                asyncio.get_running_loop().call_soon(pool.identify, entry.tunnel, record.epoch)
 
     def _addresses(self, record: WorkerRecord) -> set[str]:
-        return {self._tunnels[number].address for number in record.tunnels}
+        return {self._tunnels[tunnel_id].address for tunnel_id in record.tunnels}
 
-    def _tell(self, tunnel_id: int, value: ElectTunnel | SnapshotRequest) -> None:
-        known = self._tunnels.get(tunnel_id)
-        if known is None:
+    def _send_control(self, tunnel_id: int, message: ElectTunnel | SnapshotRequest) -> None:
+        entry = self._tunnels.get(tunnel_id)
+        if entry is None:
             return
         try:
-            known.tunnel.try_control(self.codec.encode(value))
+            entry.tunnel.try_control(self.codec.encode(message))
         except ChannelFullError:
-            asyncio.get_running_loop().call_later(_RETRY_S, self._tell, tunnel_id, value)
+            asyncio.get_running_loop().call_later(_CONTROL_RETRY_S, self._send_control, tunnel_id, message)
         except TunnelClosedError:
             return

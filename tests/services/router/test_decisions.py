@@ -22,9 +22,9 @@ from services.router.clock import now_ms
 from services.router.decision_batches import DecisionBatches
 from services.router.decision_records import record_of
 from tests.libs.controller.world import random_world
-from tests.services.router.fake_catalog import FakeCatalog, fake_catalog
-from tests.services.router.fake_worker import Job
-from tests.services.router.harness import eventually, request, running
+from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
+from tests.services.router.support.fake_worker import Job
+from tests.services.router.support.harness import eventually, request, running
 
 SALT = "5a17" * 16
 
@@ -109,14 +109,14 @@ async def _next(workers: list) -> Job:  # type: ignore[type-arg]
 
 async def test_the_queue_is_bounded_and_drops_the_oldest_counted() -> None:
     async with fake_catalog() as catalog:
-        catalog.append_fails = grpc.StatusCode.UNAVAILABLE
+        catalog.append_error = grpc.StatusCode.UNAVAILABLE
         async with batches(catalog, queue=10) as under_test:
             under_test.add(decision("first"))
             await eventually(lambda: under_test.counters.failures >= 2, "the catalog is away")
             for i in range(25):
                 under_test.add(decision(f"r{i}"))
             assert (under_test.counters.dropped, under_test.counters.waiting) == (15, 11)
-            catalog.append_fails = None
+            catalog.append_error = None
             await eventually(lambda: under_test.counters.waiting == 0, "appended")
             assert [one.request_id for one in catalog.decisions] == ["first", *(f"r{i}" for i in range(15, 25))]
             assert under_test.counters.appended == 11 and under_test.counters.batches == 2
@@ -124,7 +124,7 @@ async def test_the_queue_is_bounded_and_drops_the_oldest_counted() -> None:
 
 async def test_large_decisions_are_bounded_too() -> None:
     async with fake_catalog() as catalog:
-        catalog.append_fails = grpc.StatusCode.UNAVAILABLE
+        catalog.append_error = grpc.StatusCode.UNAVAILABLE
         async with batches(catalog, queue=100_000) as under_test:
             large = decision("large", ranked=6_000)
             for _ in range(12):
@@ -148,10 +148,10 @@ async def test_a_batch_waits_for_company_and_is_cut_where_it_is_full() -> None:
 
 async def test_a_refused_batch_is_counted_and_not_repeated() -> None:
     async with fake_catalog() as catalog, batches(catalog) as under_test:
-        catalog.append_fails = grpc.StatusCode.INVALID_ARGUMENT
+        catalog.append_error = grpc.StatusCode.INVALID_ARGUMENT
         under_test.add(decision("bad"))
         await eventually(lambda: under_test.counters.refused == 1, "refused")
-        catalog.append_fails = None
+        catalog.append_error = None
         under_test.add(decision("good"))
         await eventually(lambda: under_test.counters.appended == 1, "appended")
         assert [one.request_id for one in catalog.decisions] == ["good"] and under_test.counters.waiting == 0
@@ -159,7 +159,7 @@ async def test_a_refused_batch_is_counted_and_not_repeated() -> None:
 
 async def test_the_end_is_bounded_with_the_catalog_away_and_says_what_is_lost() -> None:
     async with fake_catalog() as catalog:
-        catalog.append_fails = grpc.StatusCode.UNAVAILABLE
+        catalog.append_error = grpc.StatusCode.UNAVAILABLE
         async with batches(catalog) as under_test:
             for i in range(3):
                 under_test.add(decision(f"r{i}"))
@@ -173,7 +173,7 @@ async def test_the_end_is_bounded_with_the_catalog_away_and_says_what_is_lost() 
 async def test_an_orderly_end_appends_what_waits() -> None:
     async with running(Job.run, decisions_interval_s=3_600) as harness:
         await (await harness.ingress.submit()).completed(4)
-        await harness.at_rest()
+        await harness.wait_idle()
         assert harness.catalog.appends == 0 and harness.metric("decisions_waiting") == 1
         await harness.router.drain(5)
         assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_dropped_total") == 0

@@ -13,14 +13,14 @@ from libs.contracts.segue.v1 import catalog_pb2, router_pb2
 from libs.controller.discovery import Rejection
 from libs.pool.contours import Contour
 from libs.tunnel import Registry
-from tests.services.router.fake_catalog import FINGERPRINT
-from tests.services.router.fake_worker import LIMIT_S, ScriptedWorker
-from tests.services.router.harness import Harness, eventually, request, running
+from tests.services.router.support.fake_catalog import FINGERPRINT
+from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker
+from tests.services.router.support.harness import Harness, eventually, request, running
 from tests.support.attach_server import attach_server
 
 CALM = {
     "offer_timeout_ms": 20_000, "pool_pick_mode": "round-robin", "pool_flap_s": 0, "pool_quarantine_s": 0.2,
-    "worker_losses": 1,
+    "max_worker_losses": 1,
 }  # fmt: skip
 LOOPBACK = {"ipv4": "127.0.0.1", "ipv6": "[::1]"}
 
@@ -64,8 +64,8 @@ async def two_ways(harness: Harness) -> AsyncIterator[TwoWays]:
             for family in LOOPBACK:
                 await worker.open(family)
                 harness.catalog.endpoints[f"w0 over {family}"] = worker.way(family)
-            await harness.catalog.moved()
-            await harness.heard(worker)
+            await harness.catalog.notify_watchers()
+            await harness.wait_for_heartbeats(worker)
             await eventually(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels each way")
             yield worker
         finally:
@@ -108,7 +108,7 @@ async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_r
             assert (end.served.attempts, end.served.workers) == (1 + (stream.request_id in hit), ("w0",))
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
-        worker.say()
+        worker.send_heartbeat()
         await eventually(
             lambda: heard(harness) == worker._sequence, "its heartbeats come the other way, if they have to"
         )
@@ -123,20 +123,20 @@ async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_r
 
 async def test_one_way_to_a_worker_is_drained_and_the_other_goes_on() -> None:
     async with running(**CALM) as harness, two_ways(harness) as worker:
-        answer = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=LIMIT_S)
+        answer = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert [(one.endpoint.worker, one.tunnels) for one in answer.workers] == [("w0", 4)]
         one_way = router_pb2.DrainEndpointRequest(worker="w0", address=worker.way("ipv6").address)
-        assert (await harness.stub.DrainEndpoint(one_way, timeout=LIMIT_S)).endpoints == 1
+        assert (await harness.stub.DrainEndpoint(one_way, timeout=TIMEOUT_S)).endpoints == 1
         await eventually(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
         stream = await harness.ingress.submit()
         (await worker.next()).run()
         await stream.completed(4)
         both = router_pb2.DrainEndpointRequest(worker="w0")
-        assert (await harness.stub.DrainEndpoint(both, timeout=LIMIT_S)).endpoints == 2
+        assert (await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)).endpoints == 2
         waiting = await harness.ingress.submit()
-        await eventually(lambda: harness.router.interpreter.machine.waiting == 1, "nothing goes there")
+        await eventually(lambda: harness.router.machine.waiting == 1, "nothing goes there")
         both.resume = True
-        await harness.stub.DrainEndpoint(both, timeout=LIMIT_S)
+        await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)
         (await worker.next()).run()
         await waiting.completed(4)
         await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels each way")

@@ -10,11 +10,11 @@ import pytest
 from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.protocol import ErrorDelivery, StatusCode
 from libs.tunnel import CloseReason
-from tests.services.router.direct import by_hand
-from tests.services.router.fake_catalog import FINGERPRINT
-from tests.services.router.fake_worker import Job, scripted_worker
-from tests.services.router.harness import Harness, eventually, request, running
-from tests.services.router.pki import Authority
+from tests.services.router.support.direct_worker import direct_only_worker
+from tests.services.router.support.fake_catalog import FINGERPRINT
+from tests.services.router.support.fake_worker import Job, scripted_worker
+from tests.services.router.support.harness import Harness, eventually, request, running
+from tests.services.router.support.pki import Authority
 
 CALM = {"offer_timeout_ms": 20_000, "pool_pick_mode": "round-robin", "pool_flap_s": 0}
 """No offer is given up for a machine that is busy; tunnels are taken in turn; no endpoint rests for having flapped."""
@@ -95,7 +95,7 @@ async def test_an_address_that_has_come_to_another_worker_is_given_nothing(autho
 @pytest.mark.parametrize(("shown", "served"), [("w9", True), ("w0", False)])
 async def test_a_call_round_the_pool_is_to_that_name_too(authority: Authority, shown: str, served: bool) -> None:
     async with (
-        by_hand(authority(shown)) as (worker, address),
+        direct_only_worker(authority(shown)) as (worker, address),
         running(pool={"no_coverage": "direct"}, attempts=2, identity=authority, **CALM) as harness,
     ):
         await harness.catalog.put(
@@ -108,7 +108,7 @@ async def test_a_call_round_the_pool_is_to_that_name_too(authority: Authority, s
             return
         end = await stream.end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE
-        assert not worker.asked and harness.metric("direct_calls_total") == 2
+        assert not worker.requests and harness.metric("direct_calls_total") == 2
 
 
 async def test_a_router_without_a_certificate_of_the_authority_gets_no_tunnel(

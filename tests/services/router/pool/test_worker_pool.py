@@ -19,17 +19,17 @@ from libs.pool.policy import PoolPolicy
 from libs.service.errors import read_error
 from libs.tunnel import CloseReason
 from services.router.settings import RouterSettings
-from tests.services.router.direct import by_hand
-from tests.services.router.fake_catalog import FINGERPRINT
-from tests.services.router.fake_worker import LIMIT_S, Job, ScriptedWorker, scripted_worker
-from tests.services.router.harness import Harness, Stream, eventually, request, running, status
+from tests.services.router.support.direct_worker import direct_only_worker
+from tests.services.router.support.fake_catalog import FINGERPRINT
+from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
+from tests.services.router.support.harness import Harness, Stream, eventually, request, running, status
 
 CALM = {"offer_timeout_ms": 20_000, "pool_pick_mode": "round-robin"}
 """No offer is given up for a machine that is busy; the tunnels of a worker are taken in turn."""
 
 
 async def set_policy(harness: Harness, **knobs: str) -> Any:
-    return await harness.stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs=knobs), timeout=LIMIT_S)
+    return await harness.stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs=knobs), timeout=TIMEOUT_S)
 
 
 async def both_tunnels(harness: Harness) -> None:
@@ -55,7 +55,7 @@ def tunnel_of(worker: ScriptedWorker, job: Job) -> Any:
 
 
 async def test_one_lost_tunnel_of_two_resumes_its_own_routes_and_no_others() -> None:
-    async with running(None, worker_losses=1, **CALM) as harness:
+    async with running(None, max_worker_losses=1, **CALM) as harness:
         await both_tunnels(harness)
         worker = harness.worker
         running_there = await begun(harness, worker, 4)
@@ -84,7 +84,7 @@ async def test_a_route_lost_with_the_first_tunnel_of_a_dying_process_is_lost_wit
     """Its tunnels break one after the other: one loss, which counts against the prompt, and one resume, elsewhere."""
     async with running(None, None, **CALM) as harness:
         await both_tunnels(harness)
-        harness.router.assignments.settle_s = LIMIT_S
+        harness.router.assignments.settle_s = TIMEOUT_S
         stream = await harness.ingress.submit(request(8, 6))
         await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 1, "an offer")
         dying = next(worker for worker in harness.workers if worker.jobs)
@@ -126,7 +126,7 @@ async def test_heartbeats_stay_single_through_the_loss_of_the_elected_tunnel() -
                 return worker._elected is not None and worker._elected[0] > term
 
             await eventually(another, "another tunnel is elected")
-            worker.say()
+            worker.send_heartbeat()
 
             def heard() -> bool:
                 view = harness.router.monitor.fleet.view("w0")
@@ -146,20 +146,20 @@ async def test_a_result_that_overtakes_the_heartbeat_before_it_waits_for_it(come
     async with running(None, **CALM) as harness:
         await both_tunnels(harness)
         worker, order = harness.worker, harness.router.monitor.order
-        order.patience_s = LIMIT_S
+        order.timeout_s = TIMEOUT_S
         job = (await begun(harness, worker, 1))[0]  # it stops after one token of six
         if comes == "nothing":
-            order.patience_s = 0.01
+            order.timeout_s = 0.01
         job[1].result(heartbeat=worker._sequence + 1)
         if comes != "nothing":
             await eventually(lambda: len(order) == 1, "kept")
             assert harness.metric("requests_total", outcome="completed") == 0
         if comes == "the heartbeat":
-            worker.say()
+            worker.send_heartbeat()
         elif comes == "the loss of its tunnel":
             tunnel_of(worker, job[1]).close(CloseReason.PEER_LOST)
             await eventually(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "dialled again")
-            worker.say()
+            worker.send_heartbeat()
         elif comes == "another election":
             assert worker._elected is not None
             worker._elected[1].close(CloseReason.PEER_LOST)
@@ -174,7 +174,7 @@ async def test_tunnels_that_outrun_the_map_are_tunnels_to_the_new_process() -> N
     async with running(None) as harness:
         await both_tunnels(harness)
         await harness.worker.restart()
-        await harness.heard(harness.worker)
+        await harness.wait_for_heartbeats(harness.worker)
 
         def paired() -> bool:
             record = harness.router.monitor.registry.record("w0")
@@ -198,7 +198,7 @@ async def test_an_endpoint_is_drained_under_load_and_taken_back() -> None:
             await stream.until(1)
         here = list(first.jobs)
         assert here and second.jobs
-        answer = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=LIMIT_S)
+        answer = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
         assert (answer.endpoints, answer.routes) == (1, len(here))
         late = [await harness.ingress.submit(request(8, 1)) for _ in range(6)]
         await eventually(lambda: len(second.jobs) + len(here) == 14, "all offered to the other")
@@ -216,12 +216,12 @@ async def test_an_endpoint_is_drained_under_load_and_taken_back() -> None:
             assert (await stream.completed(4)).served.attempts == 1
         await eventually(lambda: all(tunnel.closed for tunnel in first.tunnels), "its tunnels close once empty")
         assert harness.metric("worker_losses_total", loss="process") == 0
-        await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0", resume=True), timeout=LIMIT_S)
+        await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0", resume=True), timeout=TIMEOUT_S)
         await both_tunnels(harness)
         first.load = replace(first.load, queue_ms=1)
 
         def back() -> bool:
-            first.say()  # as workers do, again and again
+            first.send_heartbeat()  # as workers do, again and again
             view = harness.router.monitor.fleet.view("w0")
             return view is not None and view.load.queue_ms == 1
 
@@ -241,14 +241,14 @@ async def test_a_drain_of_nobody_is_an_error() -> None:
             router_pb2.DrainEndpointRequest(),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await harness.stub.DrainEndpoint(asked, timeout=LIMIT_S)
+                await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
             assert status(caught) is grpc.StatusCode.NOT_FOUND
             assert read_error(caught.value).reason == "UNKNOWN_ENDPOINT"
 
 
 async def swapped(harness: Harness) -> None:
     before = (await harness.pool()).generation
-    wanted = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=LIMIT_S)
+    wanted = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
     assert wanted.generation > before
     await eventually(lambda: harness.metric("pool_generation") >= wanted.generation, "committed")
 
@@ -270,7 +270,7 @@ async def test_a_swap_lets_routes_drain() -> None:
 
 
 async def test_a_swap_that_closes_what_it_covers_resumes_it_unaltered() -> None:
-    async with running(None, worker_losses=1, **CALM) as harness:
+    async with running(None, max_worker_losses=1, **CALM) as harness:
         await both_tunnels(harness)
         await set_policy(harness, close_covered="true")
         running_there = await begun(harness, harness.worker, 4)
@@ -281,7 +281,7 @@ async def test_a_swap_that_closes_what_it_covers_resumes_it_unaltered() -> None:
             job.run()
         for stream, old in running_there:
             assert (await stream.completed(6)).served.attempts == 2
-            await asyncio.wait_for(old.ended.wait(), LIMIT_S)
+            await asyncio.wait_for(old.ended.wait(), TIMEOUT_S)
         assert harness.metric("worker_losses_total", loss="process") == 0
         assert (await harness.pool()).policy["close_covered"] == "true"
 
@@ -334,7 +334,7 @@ async def test_the_pool_is_shown() -> None:
 async def busy(harness: Harness, worker: ScriptedWorker) -> None:
     """Nobody who can help it goes there."""
     worker.load = replace(worker.load, queue_ms=60_000)
-    worker.say()
+    worker.send_heartbeat()
 
     def told() -> bool:
         view = harness.router.monitor.fleet.view(worker.name)
@@ -354,7 +354,7 @@ async def test_the_router_is_ready_when_its_pool_is_and_says_why_not() -> None:
     async with running() as harness, scripted_worker("late") as late:
         assert readyz(harness) == "not ready: no worker is in the endpoint map"
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=LIMIT_S)
+            await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
         assert status(caught) is grpc.StatusCode.FAILED_PRECONDITION
         await late.kill()
         await harness.catalog.put(late.endpoint)
@@ -376,7 +376,7 @@ async def test_a_request_without_cover_is_answered_in_the_policys_time(knobs: di
 
 
 async def test_no_more_requests_are_held_than_policy_says() -> None:
-    async with running(pool={"no_coverage_wait_s": LIMIT_S, "hold_max": 2}) as harness:
+    async with running(pool={"no_coverage_wait_s": TIMEOUT_S, "hold_max": 2}) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         end = await (await harness.ingress.submit()).end()
@@ -388,7 +388,7 @@ async def test_no_more_requests_are_held_than_policy_says() -> None:
 
 
 async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_forgotten() -> None:
-    async with running(pool={"no_coverage_wait_s": LIMIT_S}) as harness, scripted_worker("late", Job.run) as late:
+    async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness, scripted_worker("late", Job.run) as late:
         stream, gone = await harness.ingress.submit(), await harness.ingress.submit()
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         gone.cancel()
@@ -398,7 +398,7 @@ async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_f
 
 
 async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_other() -> None:
-    async with by_hand() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
+    async with direct_only_worker() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
         endpoint = catalog_pb2.Endpoint(
             worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
@@ -407,12 +407,12 @@ async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_othe
         stream = await harness.ingress.submit(request(8, 5))
         end = await stream.completed(5)
         assert (end.served.workers, end.served.attempts) == (("w9",), 2)
-        assert [len(asked.request.tokens) for asked in worker.asked] == [8, 10]
+        assert [len(asked.request.tokens) for asked in worker.requests] == [8, 10]
         assert harness.metric("direct_calls_total") == 2
 
 
 async def test_direct_a_drained_worker_is_not_called_either() -> None:
-    async with by_hand() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
+    async with direct_only_worker() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
         endpoint = catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         await harness.catalog.put(endpoint)
         asked = router_pb2.DrainEndpointRequest(worker="w9")
@@ -421,17 +421,20 @@ async def test_direct_a_drained_worker_is_not_called_either() -> None:
             return any(one.key.worker == "w9" for one in harness.router.workers.pool.status().pool.endpoints)
 
         await eventually(listed, "in effect")
-        await harness.stub.DrainEndpoint(asked, timeout=LIMIT_S)
+        await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
         stream = await harness.ingress.submit(request(8, 5))
         await eventually(lambda: len(harness.router.uncovered) == 1, "held")
-        assert not worker.asked
+        assert not worker.requests
         asked.resume = True
-        await harness.stub.DrainEndpoint(asked, timeout=LIMIT_S)
+        await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
         await stream.completed(5)
 
 
 async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> None:
-    async with by_hand() as (_, address), running(pool={"no_coverage_wait_s": 10 * LIMIT_S}, **CALM) as harness:
+    async with (
+        direct_only_worker() as (_, address),
+        running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, **CALM) as harness,
+    ):
         held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         await set_policy(harness, no_coverage="fail")

@@ -1,4 +1,4 @@
-"""The ingress's side: cancels, lost and slow ingresses, resubmissions, a router that leaves in order."""
+"""Ingress tunnels: cancellation, slow or lost ingresses, resubmission and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from libs.controller.protocol import (
     UnknownMessage,
 )
 from libs.tunnel import Closed, CloseReason, RouteClosedError
-from tests.services.router.fake_catalog import FINGERPRINT
-from tests.services.router.fake_worker import LIMIT_S, TIMINGS, Job
-from tests.services.router.harness import Stream, eventually, ingress_to, request, running, slow_ingress, status
+from tests.services.router.support.fake_catalog import FINGERPRINT
+from tests.services.router.support.fake_worker import TIMEOUT_S, TIMINGS, Job
+from tests.services.router.support.harness import Stream, eventually, ingress_to, request, running, slow_ingress, status
 
 
 async def closed(stream: Stream) -> Closed:
-    """How the stream's route ended; nothing came on it."""
+    """Check that the route closes without another message, and return the reason."""
     with pytest.raises(RouteClosedError) as caught:
-        await stream.route.receive(LIMIT_S)
-    found: Closed = caught.value.closed
-    return found
+        await stream.route.receive(TIMEOUT_S)
+    reason: Closed = caught.value.closed
+    return reason
 
 
 async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
@@ -44,78 +44,76 @@ async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
         served = end.served
         assert (served.worker, served.workers, served.epoch, served.attempts) == ("w0", ("w0",), 1, 1)
         assert served.timings == TIMINGS
-        await asyncio.wait_for(job.cancelled.wait(), LIMIT_S)
+        await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
         job.result()
-        await harness.at_rest()
+        await harness.wait_idle()
         assert harness.metric("requests_total", outcome="cancelled") == 1
 
 
-async def test_a_closed_route_and_a_lost_ingress_cancel_what_they_asked_for() -> None:
+async def test_closing_a_route_or_tunnel_cancels_its_requests() -> None:
     async with running(None) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         stream.route.close(CloseReason.CANCELLED)
-        await asyncio.wait_for(job.cancelled.wait(), LIMIT_S)
+        await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
         job.route.close(CloseReason.DONE)
         async with ingress_to(harness.target) as other:
             await other.submit()
             await other.submit()
             jobs = [await harness.worker.next(), await harness.worker.next()]
-        for one in jobs:
-            await asyncio.wait_for(one.cancelled.wait(), LIMIT_S)
-            one.route.close(CloseReason.DONE)
+        for job in jobs:
+            await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
+            job.route.close(CloseReason.DONE)
 
 
 async def test_a_cancel_while_waiting_for_a_plan_or_for_capacity() -> None:
     async with running() as harness:
         stream = await harness.ingress.submit()
-        await eventually(lambda: harness.router.interpreter.machine.waiting == 1, "waiting")
+        await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
         stream.cancel()
         assert isinstance(await stream.end(), CancelledDelivery)
-        at_once = await harness.ingress.submit()
-        at_once.cancel()
-        assert isinstance(await at_once.end(), CancelledDelivery)
+        immediate = await harness.ingress.submit()
+        immediate.cancel()
+        assert isinstance(await immediate.end(), CancelledDelivery)
 
 
-async def test_a_consumer_that_does_not_read_loses_its_own_route_only() -> None:
+async def test_slow_reader_loses_only_its_own_route() -> None:
     async with running(None) as harness, ingress_to(harness.target, slow_ingress()) as slow:
         stuck = await slow.submit(request(8, 500))
         job = await harness.worker.next()
         job.accept()
         other = await slow.submit(request(8, 40))
-        fine = await harness.worker.next()
-        fine.accept()
+        healthy = await harness.worker.next()
+        healthy.accept()
         for number in range(40):
             job.delta()
-            fine.delta()
+            healthy.delta()
             await other.until(number + 1)
-        await asyncio.wait_for(job.cancelled.wait(), LIMIT_S)
+        await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
         assert stuck.route.closed is not None and stuck.route.closed.reason is CloseReason.RESOURCE_EXHAUSTED
         job.route.close(CloseReason.DONE)
-        fine.result()
+        healthy.result()
         await other.completed(40)
-        await harness.at_rest()
+        await harness.wait_idle()
         assert slow.tunnel.closed is None
         assert harness.metric("attach_slow_total") == 1
 
 
-async def test_a_resubmission_goes_on_from_what_was_delivered() -> None:
+async def test_resubmission_continues_after_the_delivered_tokens() -> None:
     async with running(Job.run) as harness:
-        asked = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
-        stream = await harness.ingress.submit(asked, delivered=2)
+        submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
+        stream = await harness.ingress.submit(submitted, delivered=2)
         await stream.completed(3)
         assert harness.worker.jobs[0].offer.request.output_start == 8
         assert harness.metric("resumes_total") == 0
 
 
-async def test_a_resubmission_goes_on_with_its_variant_alone() -> None:
+async def test_resubmission_requires_its_model_variant() -> None:
     async with running(Job.run) as harness:
-        asked = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
-        other = await harness.ingress.submit(asked, delivered=2, fingerprint="cd" * 32)
-        await eventually(
-            lambda: harness.router.interpreter.machine.waiting == 1, "waiting for a variant that is not here"
-        )
-        again = request(8, 3, tokens=asked.tokens, output_start=8)
+        submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
+        other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)
+        await eventually(lambda: harness.router.machine.waiting == 1, "waiting for a variant that is not here")
+        again = request(8, 3, tokens=submitted.tokens, output_start=8)
         await (await harness.ingress.submit(again, delivered=2, fingerprint=FINGERPRINT)).completed(3)
         assert [job.offer.assignment.request_id for job in harness.worker.jobs] == [again.request_id]
         other.cancel()
@@ -123,41 +121,41 @@ async def test_a_resubmission_goes_on_with_its_variant_alone() -> None:
         assert isinstance(end, CancelledDelivery) and end.served == Served()
 
 
-async def test_the_same_id_over_another_tunnel_takes_over() -> None:
-    """A link that is broken at the ingress's end only: the router must not keep the old one's word for it."""
+async def test_same_id_on_another_tunnel_replaces_the_request() -> None:
+    """The ingress may notice a broken connection before the router does."""
     async with running(None) as harness, ingress_to(harness.target) as again:
-        asked = request(8, 4)
-        old = await harness.ingress.submit(asked)
+        submitted = request(8, 4)
+        old = await harness.ingress.submit(submitted)
         first = await harness.worker.next()
         first.accept()
         first.delta(1)
         await old.until(1)
-        resumed = request(8, 3, request_id=asked.request_id, tokens=(*range(1, 9), 100), output_start=8)
+        resumed = request(8, 3, request_id=submitted.request_id, tokens=(*range(1, 9), 100), output_start=8)
         new = await again.submit(resumed, delivered=1)
         assert isinstance(await old.end(), CancelledDelivery)
-        await asyncio.wait_for(first.cancelled.wait(), LIMIT_S)
+        await asyncio.wait_for(first.cancelled.wait(), TIMEOUT_S)
         first.route.close(CloseReason.DONE)
         (await harness.worker.next()).run()
         await new.completed(3)
 
 
-async def test_a_duplicate_on_the_same_tunnel_or_of_another_tenant_is_refused_and_harms_nobody() -> None:
+async def test_other_duplicate_ids_are_rejected() -> None:
     async with running(None) as harness, ingress_to(harness.target) as other:
-        asked = request()
-        stream = await harness.ingress.submit(asked)
+        submitted = request()
+        stream = await harness.ingress.submit(submitted)
         job = await harness.worker.next()
-        foreign = request(request_id=asked.request_id, tenant="somebody else")
-        for copy in (await harness.ingress.submit(asked), await other.submit(foreign)):
+        foreign = request(request_id=submitted.request_id, tenant="somebody else")
+        for copy in (await harness.ingress.submit(submitted), await other.submit(foreign)):
             end = await copy.end()
             assert isinstance(end, ErrorDelivery) and end.code is StatusCode.ALREADY_EXISTS
         job.run()
         await stream.completed(4)
 
 
-async def test_what_is_no_submission_is_refused_and_counted() -> None:
+async def test_route_must_start_with_a_submission() -> None:
     async with running(Job.run) as harness:
         tunnel, codec = harness.ingress.tunnel, harness.ingress.codec
-        future = UnknownMessage(b"\xfa\x01\x02hi")  # field 31, of a version to come
+        future = UnknownMessage(b"\xfa\x01\x02hi")  # Field 31, from a future version.
         for payload in (b"\xff\xff", codec.encode(CancelRequest("x")), codec.encode(future)):
             route = await tunnel.open(payload)
             assert (await closed(Stream("", route, codec))).reason is CloseReason.PROTOCOL
@@ -170,37 +168,37 @@ async def test_what_is_no_submission_is_refused_and_counted() -> None:
         assert harness.ingress.tunnel.closed is None
 
 
-async def test_at_the_end_running_requests_finish_and_new_ones_go_elsewhere() -> None:
+async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
     async with running(None) as harness, ingress_to(harness.target) as idle:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
-        draining = asyncio.create_task(harness.router.drain(LIMIT_S))
+        draining = asyncio.create_task(harness.router.drain(TIMEOUT_S))
         assert idle.run is not None
-        assert (await asyncio.wait_for(idle.run, LIMIT_S)).reason is CloseReason.SHUTDOWN
+        assert (await asyncio.wait_for(idle.run, TIMEOUT_S)).reason is CloseReason.SHUTDOWN
         late = await harness.ingress.submit()
         assert (await closed(late)).reason is CloseReason.SHUTDOWN
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await harness.stub.Generate(router_pb2.GenerateRequest(), timeout=LIMIT_S).read()
+            await harness.stub.Generate(router_pb2.GenerateRequest(), timeout=TIMEOUT_S).read()
         assert status(caught) is grpc.StatusCode.UNAVAILABLE
         assert not draining.done()
         job.finish()
         await stream.completed(4)
-        await asyncio.wait_for(draining, LIMIT_S)
+        await asyncio.wait_for(draining, TIMEOUT_S)
         assert harness.ingress.run is not None
-        assert (await asyncio.wait_for(harness.ingress.run, LIMIT_S)).reason is CloseReason.SHUTDOWN
+        assert (await asyncio.wait_for(harness.ingress.run, TIMEOUT_S)).reason is CloseReason.SHUTDOWN
         await eventually(lambda: harness.worker.tunnels[0].closed is not None, "the worker's tunnel")
         ends = {(tunnel.closed.reason, tunnel.closed.by_peer) for tunnel in harness.worker.tunnels if tunnel.closed}
         assert ends == {(CloseReason.SHUTDOWN, True)}
 
 
-async def test_past_the_grace_what_runs_is_handed_back() -> None:
+async def test_drain_closes_tunnels_after_the_grace_period() -> None:
     async with running(None) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
         job.delta(1)
         await stream.until(1)
-        await asyncio.wait_for(harness.router.drain(1.1), LIMIT_S)
+        await asyncio.wait_for(harness.router.drain(1.1), TIMEOUT_S)
         assert (await closed(stream)).reason is CloseReason.SHUTDOWN
-        await asyncio.wait_for(job.ended.wait(), LIMIT_S)
+        await asyncio.wait_for(job.ended.wait(), TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Certificates for mutual TLS, signed by one authority: for a host, or for nothing but a worker's id."""
+"""A test certificate authority for mutual TLS between the router and its fake peers."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from libs.service.transport import Transport
 from tests.support import certificates
 
 Identity = Callable[[str], Transport]
-"""What the party of that name shows, and whom it believes."""
+"""Returns the TLS configuration of the service or worker with the given name."""
 
 
 def plain(_name: str) -> Transport:
-    """No TLS at all."""
+    """An `Identity` without TLS."""
     return Transport()
 
 
 class Authority:
-    """Its files lie in `folder`. Call it for an identity: `hosts` are certified for 127.0.0.1, all others for their
-    name alone, wherever they listen."""
+    """An `Identity` that issues certificates in `folder`: for loopback to `hosts`, and for their name to workers."""
 
     def __init__(self, folder: Path, hosts: frozenset[str] = frozenset({"router", "catalog"})) -> None:
         self._folder, self._hosts = folder, hosts
@@ -36,7 +35,7 @@ class Authority:
 
 
 def bind(server: grpc.aio.Server, address: str, transport: Transport) -> int:
-    """Adds the port; the one that was taken where `address` leaves it open."""
+    """Bind the server, with TLS if `transport` has credentials, and return the port."""
     credentials = transport.server_credentials()
     if credentials is None:
         return server.add_insecure_port(address)

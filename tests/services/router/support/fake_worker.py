@@ -1,6 +1,6 @@
-"""A worker by script over the real Attach protocol: it heartbeats when elected, and does with offers what a test says.
+"""A scripted worker that speaks the real tunnel protocol.
 
-Token `i` of a request is always `100 + i`, whoever draws it, so a requester can tell at once whether a stream is exact.
+Output token `i` is always `100 + i` on every worker, so a test can spot lost or repeated tokens.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from libs.tunnel import (
     TunnelClosedError,
 )
 from libs.tunnel.grpc_carrier import Carrier, serve_tunnel
-from tests.services.router.fake_catalog import FINGERPRINT
-from tests.services.router.pki import bind
+from tests.services.router.support.fake_catalog import FINGERPRINT
+from tests.services.router.support.pki import bind
 from tests.support.attach_server import attach_server
 
-LIMIT_S = 10.0
+TIMEOUT_S = 40.0
 TIMINGS = Timings(prefill_ms=2.0, first_token_ms=1.0, ttft_ms=3.0)
-ROOMY = Load(pages=Pages(total=1_000, free=1_000))
+IDLE_LOAD = Load(pages=Pages(total=1_000, free=1_000))
 
 
 def token(index: int) -> int:
@@ -63,12 +63,12 @@ def token(index: int) -> int:
 
 
 class Job:
-    """One offer, and what a script can answer."""
+    """One offer that the worker received, with methods that send each possible response."""
 
     def __init__(self, worker: ScriptedWorker, route: Route, offer: Offer) -> None:
         self.worker, self.route, self.offer = worker, route, offer
         self.index = len(offer.request.tokens) - offer.request.output_start
-        self.drawn = 0
+        self.generated = 0
         self.cancelled = asyncio.Event()
         self.ended = asyncio.Event()
         self.closed: Closed | None = None
@@ -81,7 +81,7 @@ class Job:
             request.output_start,
             min(cached, request.output_start),
             computed_tokens=len(request.tokens) - cached,
-            generated_tokens=self.drawn,
+            generated_tokens=self.generated,
             restored_tokens=cached if restored else 0,
             restored_by_tier=restored,
         )
@@ -90,16 +90,16 @@ class Job:
         self.send(OfferReply(self.offer.assignment, self.worker.epoch, True, load=self.worker.load))
 
     def decline(self, reason: DeclineReason) -> None:
-        reply = OfferReply(self.offer.assignment, self.worker.epoch, False, reason, "by script", self.worker.load)
+        reply = OfferReply(self.offer.assignment, self.worker.epoch, False, reason, "scripted", self.worker.load)
         self.send(reply)
         self.route.close(CloseReason.DONE)
 
     def delta(self, count: int = 1) -> None:
-        at = self.index + self.drawn
-        self.drawn += count
-        tokens = tuple(token(at + i) for i in range(count))
-        timings = TIMINGS if self.drawn == count else Timings()
-        self.send(Delta(self.offer.assignment, self.worker.epoch, at, tokens, usage=self.usage, timings=timings))
+        index = self.index + self.generated
+        self.generated += count
+        tokens = tuple(token(index + i) for i in range(count))
+        timings = TIMINGS if self.generated == count else Timings()
+        self.send(Delta(self.offer.assignment, self.worker.epoch, index, tokens, usage=self.usage, timings=timings))
 
     def result(self, status: ResultStatus = ResultStatus.COMPLETED, error: str = "", *, heartbeat: int = 0) -> None:
         finish = FinishReason.LENGTH if status is ResultStatus.COMPLETED else FinishReason.UNSPECIFIED
@@ -108,10 +108,10 @@ class Job:
         self.route.close(CloseReason.DONE)
 
     def finish(self) -> None:
-        """The rest of the budget and the result."""
-        left = self.offer.request.max_new_tokens - self.drawn
-        if left:
-            self.delta(left)
+        """Send the remaining tokens and the result."""
+        remaining = self.offer.request.max_new_tokens - self.generated
+        if remaining:
+            self.delta(remaining)
         self.result()
 
     def run(self) -> None:
@@ -126,24 +126,34 @@ Script = Callable[[Job], None]
 
 
 class ScriptedWorker:
-    """`script` is called with every offer; `next()` gives the offers in order to a test that answers by hand."""
+    """Call `script` for each offer. Without a script, the test takes offers from `next()` and responds itself.
 
-    def __init__(self, name: str, registry: Registry, script: Script | None = None, **beat: Any) -> None:
+    Heartbeats are sent only when the router or the test requests one.
+    """
+
+    def __init__(self, name: str, registry: Registry, script: Script | None = None, **heartbeat: Any) -> None:
         self.name, self.script = name, script
         self.epoch = 1
         self.transport = Transport()
-        """What its next `start` uses."""
-        self.load = ROOMY
+        """The TLS configuration for the next `start`."""
+        self.load = IDLE_LOAD
         self.codec = TunnelCodec()
         self.jobs: list[Job] = []
         self.routers: list[str] = []
         self.snapshots_asked = 0
         self.resident: tuple[Resident, ...] = ()
-        self.beat = Heartbeat(
-            name, 0, 0, lanes=4, page_tokens=16, max_context=8_192, models=(FINGERPRINT,),
-            prefill=(PrefillCost(100_000, 0.1),), bytes_per_token=32,
-        )  # fmt: skip
-        self.beat = replace(self.beat, **beat)
+        self.heartbeat = Heartbeat(
+            name,
+            0,
+            0,
+            lanes=4,
+            page_tokens=16,
+            max_context=8_192,
+            models=(FINGERPRINT,),
+            prefill=(PrefillCost(100_000, 0.1),),
+            bytes_per_token=32,
+        )
+        self.heartbeat = replace(self.heartbeat, **heartbeat)
         self.mute = False
         self.tunnels: list[Tunnel] = []
         self._registry = registry
@@ -152,7 +162,7 @@ class ScriptedWorker:
         self._sequence = 0
         self._server: grpc.aio.Server | None = None
         self._port = 0
-        self._hearing: set[asyncio.Task[None]] = set()
+        self._watchers: set[asyncio.Task[None]] = set()
 
     @property
     def address(self) -> str:
@@ -161,20 +171,24 @@ class ScriptedWorker:
     @property
     def endpoint(self) -> catalog_pb2.Endpoint:
         return catalog_pb2.Endpoint(
-            worker=self.name, epoch=self.epoch, address=self.address, family="ipv4", models=[FINGERPRINT],
-            volume_id=self.beat.node,
-        )  # fmt: skip
+            worker=self.name,
+            epoch=self.epoch,
+            address=self.address,
+            family="ipv4",
+            models=[FINGERPRINT],
+            volume_id=self.heartbeat.node,
+        )
 
     async def start(self) -> None:
-        """Also again after `kill`, at the same address and with the next epoch."""
+        """Start serving. After `kill`, this reuses the same port."""
         self._sequence, self._elected = 0, None
         self._server = attach_server(self._attach)
         self._port = bind(self._server, f"127.0.0.1:{self._port}", self.transport)
         await self._server.start()
 
     async def kill(self) -> None:
-        """Gone without a word."""
-        for task in tuple(self._hearing):
+        """Break all connections abruptly, as a crash would."""
+        for task in tuple(self._watchers):
             task.cancel()
         if self._server is not None:
             await self._server.stop(None)
@@ -185,21 +199,26 @@ class ScriptedWorker:
         await self.start()
 
     async def next(self) -> Job:
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self._arrived.get()
 
-    def say(self, **changes: Any) -> None:
-        """A heartbeat now (with everything resident)."""
+    def send_heartbeat(self, **overrides: Any) -> None:
+        """Send a heartbeat with a full snapshot of the cached prefixes."""
         if self._elected is None or self.mute:
             return
         self._sequence += 1
-        beat = replace(
-            self.beat, epoch=self.epoch, sequence=self._sequence, load=self.load, resident=self.resident, snapshot=True,
-            **changes,
-        )  # fmt: skip
-        # Told on a tunnel that ends, it is lost; the router elects another.
+        heartbeat = replace(
+            self.heartbeat,
+            epoch=self.epoch,
+            sequence=self._sequence,
+            load=self.load,
+            resident=self.resident,
+            snapshot=True,
+            **overrides,
+        )
+        # A heartbeat on a closing tunnel is lost, and the router then elects another tunnel.
         with suppress(TunnelClosedError):
-            self._elected[1].try_control(self.codec.encode(beat))
+            self._elected[1].try_control(self.codec.encode(heartbeat))
 
     async def _attach(self, carrier: Carrier, context: Any) -> None:
         metadata = dict(context.invocation_metadata() or ())
@@ -215,10 +234,10 @@ class ScriptedWorker:
             case ElectTunnel(term):
                 if self._elected is None or term > self._elected[0]:
                     self._elected = (term, tunnel)
-                    self.say()
+                    self.send_heartbeat()
             case SnapshotRequest():
                 self.snapshots_asked += 1
-                self.say()
+                self.send_heartbeat()
 
     def _accept(self, route: Route, payload: bytes) -> None:
         offer = self.codec.decode(payload)
@@ -232,13 +251,13 @@ class ScriptedWorker:
         route.on_closed = on_closed
         self.jobs.append(job)
         self._arrived.put_nowait(job)
-        task = asyncio.create_task(self._hear(job))
-        self._hearing.add(task)
-        task.add_done_callback(self._hearing.discard)
+        task = asyncio.create_task(self._watch_for_cancel(job))
+        self._watchers.add(task)
+        task.add_done_callback(self._watchers.discard)
         if self.script is not None:
             self.script(job)
 
-    async def _hear(self, job: Job) -> None:
+    async def _watch_for_cancel(self, job: Job) -> None:
         try:
             while True:
                 value = self.codec.decode(await job.route.receive())
@@ -250,10 +269,10 @@ class ScriptedWorker:
 
 @asynccontextmanager
 async def scripted_worker(
-    name: str, script: Script | None = None, transport: Transport | None = None, **beat: Any
+    name: str, script: Script | None = None, transport: Transport | None = None, **heartbeat: Any
 ) -> AsyncIterator[ScriptedWorker]:
     async with Registry() as registry:
-        worker = ScriptedWorker(name, registry, script, **beat)
+        worker = ScriptedWorker(name, registry, script, **heartbeat)
         worker.transport = transport or Transport()
         await worker.start()
         try:

@@ -1,0 +1,68 @@
+"""The interpreter's offer timers and its handling of state machine crashes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from libs.controller.router.effects import TimerKind
+from libs.controller.router.events import Planned
+from libs.controller.routing.plan import Plan
+from tests.services.router.support.fake_worker import TIMEOUT_S
+from tests.services.router.support.harness import eventually, request, running
+
+
+async def test_unanswered_offer_times_out() -> None:
+    async with running(None, offer_timeout_ms=50) as harness:
+        stream = await harness.ingress.submit()
+        await eventually(lambda: harness.router.machine.waiting == 1, "queued after the timeout")
+        stream.cancel()
+        await stream.end()
+        assert harness.metric("offer_timeouts_total") >= 1
+        for job in harness.worker.jobs:
+            job.route.close()
+
+
+async def test_accepting_an_offer_cancels_its_timer() -> None:
+    async with running(None) as harness:
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        job.accept()
+        job.delta()
+        await stream.until(1)
+        other = await harness.ingress.submit(request(priority=1))
+        unanswered = await harness.worker.next()
+        harness.expire_offer()  # This fails if the accepted offer still has a timer.
+        await asyncio.wait_for(unanswered.cancelled.wait(), TIMEOUT_S)
+        unanswered.route.close()
+        await eventually(lambda: harness.router.machine.waiting == 1, "queued until the next heartbeat")
+        harness.worker.send_heartbeat()
+        (await harness.worker.next()).run()
+        await other.completed(4)
+        job.finish()
+        assert (await stream.completed(4)).served.attempts == 1
+        assert harness.metric("offer_timeouts_total") == 1
+
+
+async def test_event_loop_lag_extends_the_offer_timeout() -> None:
+    async with running(None) as harness:
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        interpreter = harness.router.interpreter
+        (timer,) = (timer for timer in interpreter._timers if timer.kind is TimerKind.OFFER)
+        interpreter._timers[timer].cancel()
+        interpreter._on_timer(timer, due=asyncio.get_running_loop().time() - 60, max_extension_s=60)
+        job.run()
+        assert (await stream.completed(4)).served.attempts == 1
+        assert harness.metric("offer_timeouts_total") == 0
+
+
+async def test_state_machine_crash_stops_the_service() -> None:
+    async with running(None, check_idle=False) as harness:
+        stream = await harness.ingress.submit()
+        await harness.worker.next()
+        state = harness.router.machine._requests[stream.request_id]
+        with pytest.raises(AssertionError):  # A plan is illegal while an offer is outstanding.
+            harness.router.interpreter.feed(Planned(stream.request_id, state.plan_id, Plan()))
+        assert harness.service._failure is not None

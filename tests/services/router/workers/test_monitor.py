@@ -1,0 +1,61 @@
+"""Heartbeat timeouts, and how the router reports lost workers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from libs.controller.protocol import (
+    ResultStatus,
+)
+from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker
+from tests.services.router.support.harness import eventually, request, running
+
+
+async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> None:
+    async with running(None) as harness:
+        stream = await harness.ingress.submit(request(8, 2))
+        job = await harness.worker.next()
+        job.accept()
+        job.delta()
+        await stream.until(1)
+        harness.expire_heartbeat(harness.worker)
+        await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
+        assert harness.metric("worker_losses_total", loss="silence") == 1
+        harness.worker.send_heartbeat()
+        resumed = await harness.worker.next()
+        job.result(ResultStatus.CANCELLED)
+        resumed.run()
+        end = await stream.completed(2)
+        assert end.served.attempts == 2
+
+
+async def test_crash_and_slow_restart_is_reported_once() -> None:
+    async with running(None) as harness:
+        worker, monitor = harness.worker, harness.router.monitor
+        await worker.kill()
+        await harness.wait_for_heartbeats()
+        # The new process listens while it loads its model, and the endpoint map still has the old epoch.
+        worker.mute, worker.epoch = True, 2
+        await worker.start()
+        await eventually(lambda: worker._elected is not None, "redialed")
+        harness.expire_heartbeat(worker)
+        worker.mute = False
+        worker.send_heartbeat()
+        await harness.wait_for_heartbeats(worker)
+        assert monitor.losses == {"process": 1}
+
+
+async def test_each_outage_of_one_process_is_reported() -> None:
+    async with running(None) as harness:
+        for outages in (1, 2):
+            harness.expire_heartbeat(harness.worker)
+            assert harness.router.monitor.losses == {"silence": outages}
+            harness.worker.send_heartbeat()
+            await harness.wait_for_heartbeats(harness.worker)
+
+
+async def test_worker_that_never_sends_a_heartbeat_is_reported() -> None:
+    async with running(heartbeat_expiry_s=0.1) as harness, scripted_worker("mute") as worker:
+        worker.mute = True
+        await harness.catalog.put(worker.endpoint)
+        await eventually(lambda: harness.metric("worker_losses_total", loss="silence") == 1, "heartbeat timeout")
