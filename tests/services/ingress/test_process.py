@@ -96,7 +96,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
 
 
 @pytest.mark.parametrize(
-    ("case", "told"),
+    ("case", "message"),
     [
         ("port", "cannot listen on"),
         ("catalog", "catalog unavailable at 127.0.0.1:1"),
