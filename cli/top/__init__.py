@@ -1,1 +1,1 @@
-"""`segue top`: a router's tunnel pool, live."""
+"""`segue top`: a live view of a router's tunnels to its workers. `command` polls the router and `view` renders."""

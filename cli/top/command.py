@@ -1,4 +1,4 @@
-"""The command: asks a router for its pool again and again, and draws it in place."""
+"""The `segue top` command, which polls a router's GetPool RPC and redraws the terminal."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from rich.text import Text
 
 from cli.connection import LOCAL_DEFAULT, CaFile, CertFile, Json, KeyFile, Target, local_cluster, run
 from cli.output import print_json
-from cli.top.view import Sample, screen
+from cli.top.view import Sample, render
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
 
-_ANSWER_S = 5.0
+_RPC_TIMEOUT_S = 5.0
 
 Router = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="The router to look at.", show_default=LOCAL_DEFAULT),
+    typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="Address of the router.", show_default=LOCAL_DEFAULT),
 ]
-Once = Annotated[bool, typer.Option("--once", help="Draw it once and end.")]
-Every = Annotated[float, typer.Option(min=0.1, max=3_600, metavar="SECONDS", help="Time between two looks.")]
+Once = Annotated[bool, typer.Option("--once", help="Print the view once and exit.")]
+Every = Annotated[float, typer.Option(min=0.1, max=3_600, metavar="SECONDS", help="Refresh interval.")]
 
 
 def top(
@@ -37,36 +37,36 @@ def top(
     cert_file: CertFile = None,
     key_file: KeyFile = None,
 ) -> None:
-    """Watch a router's tunnels to workers: contours, generations, floors, coverage, drops. Ctrl-C ends it."""
+    """Show a live view of a router's tunnels to its workers. Press Ctrl-C to exit."""
     address = router or local_cluster("--router HOST:PORT").router
     target = Target(address, ca_file, cert_file, key_file)
 
     async def show(stub: Any) -> None:
         if as_json:
-            print_json(MessageToDict((await _ask(stub)).pool, preserving_proto_field_name=True))
+            print_json(MessageToDict((await _fetch(stub)).pool, preserving_proto_field_name=True))
         elif once:
-            Console().print(screen(await _ask(stub), None, address))
+            Console().print(render(await _fetch(stub), None, address))
         else:
             await _watch(stub, address, every)
 
     run(target, show, stub=router_pb2_grpc.RouterStub, what="router")
 
 
-async def _ask(stub: Any) -> Sample:
-    answer = await stub.GetPool(router_pb2.GetPoolRequest(), timeout=_ANSWER_S)
-    return Sample(answer.pool, time.monotonic())
+async def _fetch(stub: Any) -> Sample:
+    response = await stub.GetPool(router_pb2.GetPoolRequest(), timeout=_RPC_TIMEOUT_S)
+    return Sample(response.pool, time.monotonic())
 
 
 async def _watch(stub: Any, router: str, every_s: float) -> None:
-    """For ever. A router that does not answer is waited for; what was last seen of it stays."""
-    now: Sample | None = None
+    """Refresh the view until interrupted. While the router is unreachable, show the error and keep polling."""
+    current: Sample | None = None
     with Live(console=Console(), screen=True, auto_refresh=False) as live:
         while True:
-            before = now
+            previous = current
             try:
-                now = await _ask(stub)
-                live.update(screen(now, before, router), refresh=True)
+                current = await _fetch(stub)
+                live.update(render(current, previous, router), refresh=True)
             except grpc.aio.AioRpcError as error:
-                now = None
-                live.update(Text(f"{router} does not answer: {error.details()}", style="bold red"), refresh=True)
+                current = None
+                live.update(Text(f"router unavailable at {router}: {error.details()}", style="bold red"), refresh=True)
             await asyncio.sleep(every_s)

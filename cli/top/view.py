@@ -1,4 +1,4 @@
-"""What `segue top` draws of one `GetPool` answer. Rates are against the answer before."""
+"""Render a router's GetPool response for `segue top`: a summary, its endpoints, its tunnels and traffic counters."""
 
 from __future__ import annotations
 
@@ -15,89 +15,91 @@ from libs.contracts.segue.v1 import pool_pb2 as pb
 CONTOURS = ("warm", "active", "draining")
 
 _COLOURS = {"active": "green", "warm": "yellow", "draining": "magenta"}
-_READY = {"ready": "bold green", "degraded": "bold yellow"}
-_SHORT = 8  # characters of a fingerprint
+_READINESS_STYLES = {"ready": "bold green", "degraded": "bold yellow"}
+_HASH_CHARS = 8  # Hashes and fingerprints are shortened to this length.
 
 
 @dataclass(frozen=True)
 class Sample:
-    """An answer, and when it came (monotonic seconds)."""
+    """A GetPool response and its arrival time in monotonic seconds."""
 
     pool: pb.PoolStatus
     at_s: float
 
 
-def screen(now: Sample, before: Sample | None, target: str) -> RenderableType:
-    """All of it."""
-    pool = now.pool
-    parts: list[RenderableType] = [_head(pool, target)]
+def render(current: Sample, previous: Sample | None, target: str) -> RenderableType:
+    """Build the whole screen for the router at `target`. Rates are computed against the `previous` sample."""
+    pool = current.pool
+    parts: list[RenderableType] = [_header(pool, target)]
     if pool.HasField("pending"):
         parts.append(_pending(pool.pending))
-    parts += [_endpoints(pool), _writers(pool.writers), _traffic(now, before)]
+    parts += [_endpoints(pool), _writers(pool.writers), _traffic(current, previous)]
     return Group(*parts)
 
 
-def _head(pool: pb.PoolStatus, target: str) -> Text:
+def _header(pool: pb.PoolStatus, target: str) -> Text:
     contours = Counter(writer.contour for writer in pool.writers)
     text = Text()
     text.append(f"{target}  ")
-    text.append(pool.readiness, style=_READY.get(pool.readiness, "bold red"))
-    text.append(f"   generation {pool.generation}   map {pool.map.hash[:_SHORT]} r{pool.map.revision}")
+    text.append(pool.readiness, style=_READINESS_STYLES.get(pool.readiness, "bold red"))
+    text.append(f"   generation {pool.generation}   map {pool.map.hash[:_HASH_CHARS]} r{pool.map.revision}")
     if pool.map.hash != pool.map.committed_hash:
         text.append(f" (committed r{pool.map.committed_revision})", style="yellow")
     if pool.map.empty_refused_ms:
-        text.append(f"   empty map refused for {age(pool.map.empty_refused_ms)}", style="bold yellow")
+        text.append(f"   empty map refused for {format_age(pool.map.empty_refused_ms)}", style="bold yellow")
     text.append(f"   {pool.routes} routes, {pool.held} held\n")
     text.append("tunnels ")
     for contour in CONTOURS:
         text.append(f" {contour} {contours[contour]}", style=_COLOURS[contour])
     for missing in pool.missing_cells:
-        text.append(f"\nno cover: {cell(missing)}", style="bold red")
+        text.append(f"\ncell unreachable: {short_cell(missing)}", style="bold red")
     for group in pool.missing:
-        left = any(group == other for other in pool.left_missing)
-        text.append(f"\nno tunnel: {cell(group.cell)} over {group.family}" + (" (left to older ones)" if left else ""))
+        since_commit = any(group == other for other in pool.missing_at_commit)
+        text.append(f"\nno tunnel: {short_cell(group.cell)} over {group.family}")
+        if since_commit:
+            text.append(" (since the last commit)")
     return text
 
 
 def _pending(pending: pb.PendingGeneration) -> Text:
-    kind = "anew" if pending.fresh else "for the map"
-    text = f"generation {pending.generation} pending {kind} for {age(pending.wanted_ms)}"
-    text += f" by {', '.join(pending.triggers)}: covers {pending.ratio:.0%}, lacks {pending.deficit} tunnels"
+    kind = "(full swap)" if pending.replace_all else "(map change)"
+    text = f"generation {pending.generation} pending {kind} for {format_age(pending.waiting_ms)}"
+    text += f", triggered by {', '.join(pending.triggers)}: covers {pending.ratio:.0%}, lacks {pending.deficit} tunnels"
     return Text(text + (f" ({pending.obstacle})" if pending.obstacle else ""), style="yellow")
 
 
 def _endpoints(pool: pb.PoolStatus) -> Table:
     table = Table("worker", "address", "cells", box=None, header_style="bold", title_justify="left")
-    for name in ("active", "floor", "dialling"):
+    for name in ("active", "floor", "dialing"):
         table.add_column(name, justify="right")
-    table.add_column("why")
+    table.add_column("floor reason")
     table.add_column("state")
-    for one in pool.endpoints:
-        short = one.active < one.floor
+    for endpoint in pool.endpoints:
+        below_floor = endpoint.active < endpoint.floor
         table.add_row(
-            one.worker,
-            one.address,
-            " ".join(cell(name) for name in one.cells),
-            Text(str(one.active), style="bold red" if short else "green"),
-            str(one.floor),
-            str(one.dialling or "-"),
-            one.floor_reason,
-            _state(one),
+            endpoint.worker,
+            endpoint.address,
+            " ".join(short_cell(name) for name in endpoint.cells),
+            Text(str(endpoint.active), style="bold red" if below_floor else "green"),
+            str(endpoint.floor),
+            str(endpoint.dialing or "-"),
+            endpoint.floor_reason,
+            _state(endpoint),
         )
     return table
 
 
-def _state(one: pb.PoolEndpoint) -> str:
-    words = []
-    if one.drained:
-        words.append("drained")
-    if not one.listed:
-        words.append(f"left the map {age(one.vanished_ms)} ago")
-    if one.quarantined:
-        words.append("quarantined")
-    if one.failures:
-        words.append(f"{one.failures} failures")
-    return ", ".join(words) or "-"
+def _state(endpoint: pb.PoolEndpoint) -> str:
+    states = []
+    if endpoint.drained:
+        states.append("drained")
+    if not endpoint.listed:
+        states.append(f"left the map {format_age(endpoint.vanished_ms)} ago")
+    if endpoint.quarantined:
+        states.append("quarantined")
+    if endpoint.failures:
+        states.append(f"{endpoint.failures} failures")
+    return ", ".join(states) or "-"
 
 
 def _writers(writers: Sequence[pb.PoolWriter]) -> Table:
@@ -105,38 +107,38 @@ def _writers(writers: Sequence[pb.PoolWriter]) -> Table:
     for name in ("generation", "epoch", "routes", "age", "idle"):
         table.add_column(name, justify="right")
     table.add_column("remarks")
-    for one in sorted(writers, key=lambda writer: (CONTOURS.index(writer.contour), writer.worker, writer.id)):
-        remarks = list(one.degraded)
-        if one.replacement != "open":
-            remarks.append(one.replacement)
-        if one.fallback:
+    for writer in sorted(writers, key=lambda writer: (CONTOURS.index(writer.contour), writer.worker, writer.id)):
+        remarks = list(writer.degraded)
+        if writer.replacement != "open":
+            remarks.append(writer.replacement)
+        if writer.fallback:
             remarks.append("fallback")
-        if one.closing:
-            remarks.append(f"closing: {one.closing}")
+        if writer.closing:
+            remarks.append(f"closing: {writer.closing}")
         table.add_row(
-            str(one.id),
-            one.worker,
-            Text(one.contour, style=_COLOURS.get(one.contour, "")),
-            str(one.generation),
-            str(one.epoch or "-"),
-            str(one.routes),
-            age(one.age_ms),
-            age(one.idle_ms) if one.idle_ms else "-",
+            str(writer.id),
+            writer.worker,
+            Text(writer.contour, style=_COLOURS.get(writer.contour, "")),
+            str(writer.generation),
+            str(writer.epoch or "-"),
+            str(writer.routes),
+            format_age(writer.age_ms),
+            format_age(writer.idle_ms) if writer.idle_ms else "-",
             ", ".join(remarks) or "-",
         )
     return table
 
 
-def _traffic(now: Sample, before: Sample | None) -> Text:
-    counters = now.pool.counters
+def _traffic(current: Sample, previous: Sample | None) -> Text:
+    counters = current.pool.counters
     lines = [
         f"dials {counters.dials} ({counters.dial_failures} failed, {counters.flaps} flaps, {counters.quarantines} "
         f"quarantines)   tunnels ended {_counts(counters.removals)}   churn {counters.churn_per_writer_hour:.2f} /h"
     ]
     ended, dropped = _counts(counters.route_ends), _counts(counters.dropped)
-    if before is not None and now.at_s > before.at_s:
-        done = sum(counters.route_ends.values()) - sum(before.pool.counters.route_ends.values())
-        ended += f" ({max(0, done) / (now.at_s - before.at_s):.1f} /s)"
+    if previous is not None and current.at_s > previous.at_s:
+        done = sum(counters.route_ends.values()) - sum(previous.pool.counters.route_ends.values())
+        ended += f" ({max(0, done) / (current.at_s - previous.at_s):.1f} /s)"
     lines.append(f"routes ended {ended}   dropped {dropped}")
     return Text("\n".join(lines))
 
@@ -145,14 +147,14 @@ def _counts(counts: Mapping[str, int]) -> str:
     return " ".join(f"{name} {count}" for name, count in sorted(counts.items()) if count) or "none"
 
 
-def cell(name: str) -> str:
-    """FINGERPRINT@ZONE, the fingerprint cut short."""
+def short_cell(name: str) -> str:
+    """Shorten the model fingerprint in a FINGERPRINT@ZONE cell name."""
     fingerprint, _, zone = name.partition("@")
-    return f"{fingerprint[:_SHORT]}@{zone}" if zone else fingerprint[:_SHORT]
+    return f"{fingerprint[:_HASH_CHARS]}@{zone}" if zone else fingerprint[:_HASH_CHARS]
 
 
-def age(milliseconds: int) -> str:
-    """12s, 3m10s, 2h05m."""
+def format_age(milliseconds: int) -> str:
+    """Format a duration as, for example, 12s, 3m10s or 2h05m."""
     seconds = milliseconds // 1_000
     if seconds < 60:
         return f"{seconds}s"

@@ -1,27 +1,34 @@
-"""What can happen to the pool. Frozen values; the time comes beside them, in monotonic seconds."""
+"""The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `core.PoolCore`.
+
+A *writer* is one pooled tunnel, and to *bind* is to open a route (one request) on it. The *publication guard* is the
+set of locks that `TunnelPool` holds while it adds a writer or commits a new generation of writers.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import Enum
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum
 
 from .generation import GenerationKey
+from .inventory import Transition
 from .model import Endpoint, EndpointKey, Target, WriterId
 from .policy import PoolPolicy
+from .readiness import Readiness
+from .refill import Dial
 
 
-class End(Enum):
-    """How a writer's tunnel ended, as far as that matters here."""
+class EndReason(Enum):
+    """How a writer's tunnel ended."""
 
-    LOST = "lost"
-    IDLE = "idle"  # closed by a peer that wants no idle connections: expected
-    LEAVING = "leaving"  # closed by a worker that goes away in order
-    CLOSED = "closed"  # by this end
+    LOST = "lost"  # The connection broke.
+    IDLE = "idle"  # The peer closed an idle connection, which is not a failure.
+    LEAVING = "leaving"  # The worker is shutting down gracefully.
+    CLOSED = "closed"  # This process closed the tunnel.
 
 
 @dataclass(frozen=True, slots=True)
 class MapRead:
-    """The source of the desired map says this."""
+    """Service discovery delivered the complete endpoint map."""
 
     endpoints: tuple[Endpoint, ...]
     revision: int
@@ -29,70 +36,70 @@ class MapRead:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """The wake-up timer fired."""
 
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A dial has come to a validated tunnel. Fed under the publication guard: handling it publishes the writer."""
+    """A dial produced a working tunnel. Must be sent under the publication guard, since it publishes the writer."""
 
     writer: WriterId
 
 
 @dataclass(frozen=True, slots=True)
 class DialFailed:
-    """A dial has not."""
+    """A dial failed or timed out."""
 
     writer: WriterId
 
 
 @dataclass(frozen=True, slots=True)
 class DialAbandoned:
-    """A dial was given up here: it says nothing about the endpoint."""
+    """A dial was cancelled locally, which does not count against the endpoint."""
 
     writer: WriterId
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeEnded:
-    """A probe is over."""
+    """A test connection to an unused endpoint finished."""
 
     endpoint: EndpointKey
     succeeded: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """A published writer's tunnel is gone, with all its routes."""
+class WriterEnded:
+    """A published writer's tunnel ended, together with all of its routes."""
 
     writer: WriterId
-    end: End
+    reason: EndReason
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
-    """A route was bound to the writer. Fed under the binding lock."""
-
-    writer: WriterId
-
-
-@dataclass(frozen=True, slots=True)
-class Unbound:
-    """A route of the writer has ended, for whatever reason. Of a writer that is gone it changes nothing."""
+class RouteBound:
+    """A route was opened on the writer. Must be sent under the registry's binding lock."""
 
     writer: WriterId
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """Somebody would bind here and cannot."""
+class RouteUnbound:
+    """A route on the writer ended. Ignored if the writer has already been removed."""
+
+    writer: WriterId
+
+
+@dataclass(frozen=True, slots=True)
+class BindHeld:
+    """A bind is waiting because its target has no writer. This counts as traffic for the adaptive floor."""
 
     target: Target
 
 
 @dataclass(frozen=True, slots=True)
 class HealthChanged:
-    """Why the writer is degraded; empty = well."""
+    """The reasons for which a writer is degraded changed. An empty set means healthy."""
 
     writer: WriterId
     reasons: frozenset[str]
@@ -100,15 +107,15 @@ class HealthChanged:
 
 @dataclass(frozen=True, slots=True)
 class Identified:
-    """The process behind the writer has said which it is."""
+    """The worker process behind a writer reported its epoch."""
 
     writer: WriterId
-    incarnation: int
+    epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class DrainWorker:
-    """An operator takes a worker out of use, or (``drained`` false) back in. ``address`` empty = all of them."""
+    """An operator took a worker out of use, or put it back. An empty `address` means all of its addresses."""
 
     worker: str
     address: str = ""
@@ -117,26 +124,26 @@ class DrainWorker:
 
 @dataclass(frozen=True, slots=True)
 class SwapGeneration:
-    """An operator wants every tunnel made anew."""
+    """An operator asked for every tunnel to be replaced."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommitGeneration:
-    """The publication guard is held: commit this generation if everything still holds."""
+    """The publication guard is held, so the generation can be committed if it still qualifies."""
 
     key: GenerationKey
 
 
 @dataclass(frozen=True, slots=True)
 class SetPolicy:
-    """Other knobs from here on."""
+    """The pool's settings changed."""
 
     policy: PoolPolicy
 
 
 @dataclass(frozen=True, slots=True)
 class BeginShutdown:
-    """The end: routes may still finish for that long."""
+    """The pool must shut down. Open routes get `grace_s` seconds to finish."""
 
     grace_s: float
 
@@ -148,10 +155,10 @@ PoolEvent = (
     | DialFailed
     | DialAbandoned
     | ProbeEnded
-    | Ended
-    | Bound
-    | Unbound
-    | Wanted
+    | WriterEnded
+    | RouteBound
+    | RouteUnbound
+    | BindHeld
     | HealthChanged
     | Identified
     | DrainWorker
@@ -160,3 +167,64 @@ PoolEvent = (
     | SetPolicy
     | BeginShutdown
 )
+
+
+class NoticeKind(StrEnum):
+    """The conditions that the pool reports to the operator."""
+
+    DRAIN_TTL = "drain-ttl"  # A writer has been draining for longer than `drain_ttl_s`.
+    EMPTY_MAP_REFUSED = "empty-map-refused"
+    ENDPOINT_VANISHED = "endpoint-vanished"
+    ENDPOINT_EXPIRED = "endpoint-expired"  # The grace period of a vanished endpoint ended.
+    ENDPOINT_RETURNED = "endpoint-returned"
+    QUARANTINED = "quarantined"
+    PENDING_EXPIRED = "pending-expired"
+    COMMIT_LEFT_MISSING = "commit-left-missing"  # A generation was committed with incomplete coverage.
+    SWAP_REFUSED = "swap-refused"  # A generation was requested before the first endpoint map.
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A message for the operator's log."""
+
+    kind: NoticeKind
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class CloseWriter:
+    """Close a writer's tunnel gracefully. Answered with `WriterEnded`."""
+
+    writer: WriterId
+    reason: Transition
+
+
+@dataclass(slots=True)
+class Effects:
+    """The actions that `TunnelPool` must take after one event.
+
+    Attributes:
+        refused: Writers that connected too late to be published. Their tunnels must be closed.
+        closes: Writers to close.
+        cancels: Dials to cancel. Each is answered with `DialAbandoned`.
+        dials: Dials to start. Each is answered with `Connected`, `DialFailed` or `DialAbandoned`.
+        probes: Endpoints to probe. Each is answered with `ProbeEnded`.
+        commit: A generation for which to acquire the publication guard and send `CommitGeneration`.
+        notices: Messages for the operator.
+        readiness: The new readiness, if it changed.
+        retry_binds: Whether held binds should try again.
+        released: Whether shutdown is complete.
+        wake_at: The latest time for the next `Tick`, in monotonic seconds. None keeps the current timer.
+    """
+
+    refused: list[WriterId] = field(default_factory=list)
+    closes: list[CloseWriter] = field(default_factory=list)
+    cancels: list[WriterId] = field(default_factory=list)
+    dials: list[Dial] = field(default_factory=list)
+    probes: list[Endpoint] = field(default_factory=list)
+    commit: GenerationKey | None = None
+    notices: list[Notice] = field(default_factory=list)
+    readiness: Readiness | None = None
+    retry_binds: bool = False
+    released: bool = False
+    wake_at: float | None = None

@@ -1,12 +1,11 @@
-"""The floor: how many writers each endpoint should have right now, and why.
+"""Compute the *floor*: the number of writers (tunnels) that each worker endpoint should have right now.
 
-Static: the configured count. Adaptive: a cell with routes or binds asks for the configured count at once; one that has
-been idle for ``idle_s`` asks for ``idle_writers_per_endpoint``. A cell that came back to life does not shrink again for
-``recovery_grace_s``, so a load that comes and goes does not make tunnels come and go with it. An endpoint of several
-cells gets what the busiest of them asks for.
+In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `idle_writers_per_endpoint` once all of
+the endpoint's cells (a model in a zone) have had no traffic for `idle_s`, and it rises again with the next request.
+After rising, it stays up for `recovery_grace_s`, so that intermittent load does not cause reconnects.
 
-Then, in this order: every cell gets its survivability minimum, whatever the cap; the sum of all targets is held under
-the cap, every endpoint's first writer before anybody's second.
+Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. The minimum
+takes priority over the cap. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -20,30 +19,30 @@ from .model import Cell, Endpoint, EndpointKey
 from .policy import FloorMode, PoolPolicy
 
 
-class Reason(StrEnum):
-    """Why a target is what it is."""
+class FloorReason(StrEnum):
+    """The rule that determined a floor. The values are metric labels."""
 
     STATIC = "static"
     ACTIVE = "active"
-    GRACE = "grace"  # idle, but not for long enough
+    GRACE = "grace"  # The cell has no traffic but is still within its recovery grace period.
     IDLE = "idle"
     CAPPED = "capped"
     SURVIVABILITY = "survivability"
-    SHADOW = "shadow"  # spares for the only endpoint of a cell
-    STAND_IN = "stand-in"  # for an endpoint of the same cell that cannot be reached
+    SHADOW = "shadow"  # The only endpoint of a cell gets spare writers.
+    STAND_IN = "stand-in"  # The endpoint compensates for an unreachable one in the same cell.
 
 
 @dataclass(frozen=True, slots=True)
 class FloorTarget:
-    """Of one endpoint."""
+    """The target number of writers for one endpoint."""
 
     count: int
-    reason: Reason
+    reason: FloorReason
 
 
 @dataclass(slots=True)
 class CellActivity:
-    """One cell's. ``restored_at``: when it last went from idle to active, or was first seen."""
+    """Recent traffic of one cell. Its recovery grace period starts at `restored_at`."""
 
     last_active: float
     restored_at: float
@@ -51,16 +50,15 @@ class CellActivity:
 
 
 class Floors:
-    """The owner of what is remembered of each cell's activity."""
+    """Tracks the activity of each cell and derives the floors from it."""
 
     def __init__(self) -> None:
         self.cells: dict[Cell, CellActivity] = {}
-        self._short: frozenset[EndpointKey] = frozenset()
-        self.switches = 0
-        """How often a cell went idle or came back."""
+        self._unreachable: frozenset[EndpointKey] = frozenset()
+        self.switches = 0  # How often a cell changed between idle and busy.
 
-    def demand(self, cells: Collection[Cell], now: float) -> bool:
-        """A bind in these cells, or an attempt at one; whether that brought one of them back to life."""
+    def record_demand(self, cells: Collection[Cell], now: float) -> bool:
+        """Record a request for these cells. Return True if one of them was idle."""
         restored = False
         for cell in cells:
             activity = self.cells.get(cell)
@@ -74,122 +72,129 @@ class Floors:
         return restored
 
     def update(self, policy: PoolPolicy, cells: Collection[Cell], busy: Collection[Cell], now: float) -> None:
-        """Time passes. ``busy``: cells with a bound route."""
+        """Track exactly `cells` and mark the quiet ones as idle. `busy` lists the cells with open routes."""
         for cell in [cell for cell in self.cells if cell not in cells]:
             del self.cells[cell]
         for cell in sorted(cells):
             self.cells.setdefault(cell, CellActivity(now, now))
-        self.demand([cell for cell in busy if cell in self.cells], now)
+        self.record_demand([cell for cell in busy if cell in self.cells], now)
         for activity in self.cells.values():
             long_idle = now - activity.last_active >= policy.idle_s
-            settled = now - activity.restored_at >= policy.recovery_grace_s
-            if not activity.idle and long_idle and settled:
+            past_grace = now - activity.restored_at >= policy.recovery_grace_s
+            if not activity.idle and long_idle and past_grace:
                 activity.idle = True
                 self.switches += 1
 
-    def note_short(self, short: Collection[EndpointKey], endpoints: Sequence[Endpoint], now: float) -> None:
-        """These cannot be reached. Where one is reached again, those that stood in for it stay for the grace."""
+    def set_unreachable(self, unreachable: Collection[EndpointKey], endpoints: Sequence[Endpoint], now: float) -> None:
+        """Record the unreachable endpoints. A recovery restarts the grace period, so stand-ins stay for a while."""
         for endpoint in endpoints:
-            if endpoint.key in self._short and endpoint.key not in short:
+            if endpoint.key in self._unreachable and endpoint.key not in unreachable:
                 for cell in endpoint.cells:
                     if cell in self.cells:
                         self.cells[cell].restored_at = now
-        self._short = frozenset(short)
+        self._unreachable = frozenset(unreachable)
 
-    def settled(self, policy: PoolPolicy, cells: Collection[Cell], now: float) -> bool:
-        """Whether these cells are past their recovery grace: what is too many may go."""
-        found = [self.cells[cell] for cell in cells if cell in self.cells]
-        return all(now - activity.restored_at >= policy.recovery_grace_s for activity in found)
+    def past_grace(self, policy: PoolPolicy, cells: Collection[Cell], now: float) -> bool:
+        """Return whether all of these cells are past their grace period, so that surplus writers may drain."""
+        activities = [self.cells[cell] for cell in cells if cell in self.cells]
+        return all(now - activity.restored_at >= policy.recovery_grace_s for activity in activities)
 
     def targets(
         self, policy: PoolPolicy, endpoints: Sequence[Endpoint], sole: Collection[EndpointKey], now: float
     ) -> dict[EndpointKey, FloorTarget]:
-        """Of every endpoint, in the order given; ``sole``: those that are the only one of a cell."""
-        wanted = {endpoint.key: self._wanted(policy, endpoint, endpoint.key in sole, now) for endpoint in endpoints}
-        return _cap(policy, endpoints, _survive(policy, endpoints, wanted))
+        """Return the floor of each endpoint. `sole` lists the endpoints that are the only one of a cell."""
+        requested = {
+            endpoint.key: self._base_target(policy, endpoint, endpoint.key in sole, now) for endpoint in endpoints
+        }
+        return _apply_cap(policy, endpoints, _ensure_minimum(policy, endpoints, requested))
 
-    def _wanted(self, policy: PoolPolicy, endpoint: Endpoint, sole: bool, now: float) -> FloorTarget:
+    def _base_target(self, policy: PoolPolicy, endpoint: Endpoint, sole: bool, now: float) -> FloorTarget:
         target = self._by_activity(policy, endpoint, now)
         if sole and policy.shadow_writers:
-            return FloorTarget(target.count + policy.shadow_writers, Reason.SHADOW)
+            return FloorTarget(target.count + policy.shadow_writers, FloorReason.SHADOW)
         return target
 
     def _by_activity(self, policy: PoolPolicy, endpoint: Endpoint, now: float) -> FloorTarget:
         if policy.floor_mode is FloorMode.STATIC:
-            return FloorTarget(policy.writers_per_endpoint, Reason.STATIC)
+            return FloorTarget(policy.writers_per_endpoint, FloorReason.STATIC)
         activities = [self.cells[cell] for cell in endpoint.cells if cell in self.cells]
         if activities and all(activity.idle for activity in activities):
-            return FloorTarget(policy.idle_writers_per_endpoint, Reason.IDLE)
+            return FloorTarget(policy.idle_writers_per_endpoint, FloorReason.IDLE)
         busy = any(now - activity.last_active < policy.idle_s for activity in activities)
-        return FloorTarget(policy.writers_per_endpoint, Reason.ACTIVE if busy else Reason.GRACE)
+        return FloorTarget(policy.writers_per_endpoint, FloorReason.ACTIVE if busy else FloorReason.GRACE)
 
 
-def stand_in(
+def add_stand_ins(
     targets: Mapping[EndpointKey, FloorTarget],
     endpoints: Sequence[Endpoint],
-    short: Mapping[EndpointKey, int],
+    unreachable: Mapping[EndpointKey, int],
 ) -> dict[EndpointKey, FloorTarget]:
-    """What endpoints of the same cell take over for those that cannot be reached; each at most its own target again.
+    """Raise the floors of reachable endpoints to make up for unreachable ones in the same cell.
 
-    ``short``: unreachable endpoints and how many writers each lacks.
+    No floor is more than doubled.
+
+    Args:
+        targets: The floors before compensation.
+        endpoints: All dialable endpoints.
+        unreachable: The number of missing writers for each unreachable endpoint.
     """
     result = dict(targets)
     extra: Counter[EndpointKey] = Counter()
-    for failing in (endpoint for endpoint in endpoints if endpoint.key in short):
+    for failing in (endpoint for endpoint in endpoints if endpoint.key in unreachable):
         others = [
             other
             for other in endpoints
-            if other.key not in short and targets[other.key].count and set(other.cells) & set(failing.cells)
+            if other.key not in unreachable and targets[other.key].count and set(other.cells) & set(failing.cells)
         ]
-        # Of its own family first: that is the group it leaves short.
+        # Prefer the same address family, because that is the group that lost capacity.
         others.sort(key=lambda other: (other.family != failing.family, other.key))
-        for _ in range(short[failing.key]):
-            able = [other for other in others if extra[other.key] < targets[other.key].count]
-            if not able:
+        for _ in range(unreachable[failing.key]):
+            eligible = [other for other in others if extra[other.key] < targets[other.key].count]
+            if not eligible:
                 break
-            chosen = min(able, key=lambda other: (extra[other.key], other.family != failing.family, other.key))
+            chosen = min(eligible, key=lambda other: (extra[other.key], other.family != failing.family, other.key))
             extra[chosen.key] += 1
-            result[chosen.key] = FloorTarget(targets[chosen.key].count + extra[chosen.key], Reason.STAND_IN)
+            result[chosen.key] = FloorTarget(targets[chosen.key].count + extra[chosen.key], FloorReason.STAND_IN)
     return result
 
 
-def _survive(
-    policy: PoolPolicy, endpoints: Sequence[Endpoint], wanted: dict[EndpointKey, FloorTarget]
+def _ensure_minimum(
+    policy: PoolPolicy, endpoints: Sequence[Endpoint], requested: dict[EndpointKey, FloorTarget]
 ) -> dict[EndpointKey, FloorTarget]:
-    """Raise targets, evenly, until every cell has its minimum."""
-    result = dict(wanted)
-    for members in _members(endpoints).values():
+    """Raise floors evenly until every cell has `survivability_min` writers."""
+    result = dict(requested)
+    for members in _endpoints_by_cell(endpoints).values():
         while sum(result[key].count for key in members) < policy.survivability_min:
             key = min(members, key=lambda member: (result[member].count, member))
-            result[key] = FloorTarget(result[key].count + 1, Reason.SURVIVABILITY)
+            result[key] = FloorTarget(result[key].count + 1, FloorReason.SURVIVABILITY)
     return result
 
 
-def _cap(
-    policy: PoolPolicy, endpoints: Sequence[Endpoint], wanted: dict[EndpointKey, FloorTarget]
+def _apply_cap(
+    policy: PoolPolicy, endpoints: Sequence[Endpoint], requested: dict[EndpointKey, FloorTarget]
 ) -> dict[EndpointKey, FloorTarget]:
-    """Hold the sum under the cap: what survival needs first, then everybody's first writer, then the second..."""
+    """Fit the floors under the cap: grant each cell its minimum, then one writer per endpoint in each round."""
     cap = policy.cap
-    if cap is None or sum(target.count for target in wanted.values()) <= cap:
-        return wanted
-    given: Counter[EndpointKey] = Counter()
-    for members in _members(endpoints).values():
-        while sum(given[key] for key in members) < policy.survivability_min:
-            open_ones = [key for key in members if given[key] < wanted[key].count]
-            given[min(open_ones, key=lambda member: (given[member], member))] += 1
+    if cap is None or sum(target.count for target in requested.values()) <= cap:
+        return requested
+    granted: Counter[EndpointKey] = Counter()
+    for members in _endpoints_by_cell(endpoints).values():
+        while sum(granted[key] for key in members) < policy.survivability_min:
+            below_target = [key for key in members if granted[key] < requested[key].count]
+            granted[min(below_target, key=lambda member: (granted[member], member))] += 1
     level = 1
-    while sum(given.values()) < cap and any(given[key] < target.count for key, target in wanted.items()):
-        for key, target in wanted.items():
-            if given[key] < min(level, target.count) and sum(given.values()) < cap:
-                given[key] += 1
+    while sum(granted.values()) < cap and any(granted[key] < target.count for key, target in requested.items()):
+        for key, target in requested.items():
+            if granted[key] < min(level, target.count) and sum(granted.values()) < cap:
+                granted[key] += 1
         level += 1
     return {
-        key: target if given[key] == target.count else FloorTarget(given[key], Reason.CAPPED)
-        for key, target in wanted.items()
+        key: target if granted[key] == target.count else FloorTarget(granted[key], FloorReason.CAPPED)
+        for key, target in requested.items()
     }
 
 
-def _members(endpoints: Sequence[Endpoint]) -> dict[Cell, list[EndpointKey]]:
+def _endpoints_by_cell(endpoints: Sequence[Endpoint]) -> dict[Cell, list[EndpointKey]]:
     members: dict[Cell, list[EndpointKey]] = {}
     for endpoint in endpoints:
         for cell in endpoint.cells:

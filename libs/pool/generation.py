@@ -1,15 +1,14 @@
-"""Generations: epochs of the pool. Bootstrap -> warmup -> activation -> drain -> retire.
+"""Generations: switch the pool atomically from one set of writers (tunnels) to the next.
 
-At most one generation is pending. It is keyed by (number, desired map's hash, its revision): another map is another
-generation, the same map wanted again for whatever reason (the map itself, an operator, the clock) is the same one,
-until it expires. Writers dialled for a generation publish into that one only.
+A new generation is requested when the endpoint map changes, by an operator, or periodically. It is *pending* while its
+writers are dialed and is *committed* in one step once they cover enough of the map. The old writers then drain. At most
+one generation is pending, and further requests for the same map join it.
 
-What counts as *fresh* is the pending generation's own writers and, where only the map changed, the Active writers
-to endpoints it still lists with the same process behind them: they are carried over, so a map that grows, shrinks or
-comes back closes nothing. An operator's or the clock's generation carries nothing over.
+A writer is *fresh* if it counts towards the pending generation's coverage. If only the map changed, Active writers to
+unchanged endpoints are fresh too, so adding or removing a worker does not disturb the others.
 
-A commit is one synchronous step. It needs a covered share of cell-families and of endpoints in use; what is missing
-needs a stale mode other than *never*, and is left to writers of the generation before, for a while.
+Coverage is counted per endpoint and per *group*: the endpoints of one cell (a model in a zone) that share an address
+family. `PoolCore` applies the commit to the writers. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -19,15 +18,14 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from .coverage import Cover, cover, groups_of
-from .desired import DesiredMap
-from .inventory import WriterRecord
-from .model import Endpoint, EndpointKey, Group, PoolBugError
+from .endpoints import DesiredMap
+from .inventory import Coverage, WriterRecord, count_coverage, groups_of
+from .model import CellFamily, Endpoint, EndpointKey, PoolBugError
 from .policy import PoolPolicy, StaleMode
 
 
 class Trigger(StrEnum):
-    """Why a generation is wanted."""
+    """The reason for requesting a generation."""
 
     MAP = "map"
     OPERATOR = "operator"
@@ -36,7 +34,7 @@ class Trigger(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class GenerationKey:
-    """What a commit must still find when it holds the publication guard."""
+    """Identifies a pending generation and its map. A commit revalidates the key after it acquires its locks."""
 
     generation: int
     map_hash: str
@@ -44,197 +42,228 @@ class GenerationKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Pending:
-    """A generation in warmup. ``wanted_since``: since when one has been, over all that came to nothing."""
+class PendingGeneration:
+    """A generation whose writers are being dialed.
+
+    Attributes:
+        key: Its number and the identity of its map.
+        map: The endpoints that it must cover.
+        replace_all: Whether every tunnel is redialed instead of carried over.
+        triggers: The reasons for which it was requested.
+        created_at: When this attempt started.
+        requested_at: When the first attempt started, including expired and superseded ones.
+    """
 
     key: GenerationKey
     map: DesiredMap
-    fresh: bool
+    replace_all: bool
     triggers: frozenset[Trigger]
     created_at: float
-    wanted_since: float
+    requested_at: float
+
+    def lists(self, record: WriterRecord) -> bool:
+        """Return whether the writer's endpoint is in this generation's map and its worker has not restarted."""
+        endpoint = self.map.by_key.get(record.key)
+        return endpoint is not None and not 0 < record.epoch < endpoint.epoch
 
 
-class Obstacle(StrEnum):
-    """Why a generation cannot be committed now."""
+class CommitObstacle(StrEnum):
+    """The reason why a generation cannot be committed now."""
 
     NONE = ""
-    NOT_PENDING = "not-pending"  # no such generation, or another by now
-    MAP_MOVED = "map-moved"
+    NOT_PENDING = "not-pending"  # The generation was dropped or superseded.
+    MAP_CHANGED = "map-changed"
     EXPIRED = "expired"
-    EMPTY_MAP = "empty-map"  # and live writers
-    RATIO = "ratio"
-    MISSING = "missing"  # something is, and the stale mode is never
+    EMPTY_MAP = "empty-map"  # The map is empty although writers are still serving.
+    RATIO = "ratio"  # Coverage is below `min_fresh_ratio`.
+    MISSING = "missing"  # Coverage is incomplete and `stale_mode` is "never".
 
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """What a commit would find now."""
+    """How well the fresh writers cover the pending generation's map.
 
-    fresh: Cover
-    missing_groups: frozenset[Group]
+    `ratio` is the smaller of two fractions: the covered groups, and the covered endpoints among those that have a
+    serving writer. An unreachable endpoint therefore does not block a commit while its group is covered.
+    """
+
+    fresh: Coverage
+    missing_groups: frozenset[CellFamily]
     missing_endpoints: frozenset[EndpointKey]
     ratio: float
-    obstacle: Obstacle
+    obstacle: CommitObstacle
 
 
 class Generations:
-    """The reinit coordinator's state: the owner of which generation is active and which is pending."""
+    """Tracks the active and the pending generation. Numbers start at 1, and 0 means none."""
 
     def __init__(self) -> None:
         self.active = 0
         self.committed: DesiredMap | None = None
-        self.committed_at = 0.0
-        self.pending: Pending | None = None
-        self.left_missing: frozenset[Group] = frozenset()
-        """Cell-families that the last commit knowingly left to stale writers, and that are still uncovered."""
+        self.pending: PendingGeneration | None = None
+        # The groups that the last commit left to fallback writers and that still have no Active writer.
+        self.missing_at_commit: frozenset[CellFamily] = frozenset()
         self.commits: Counter[Trigger] = Counter()
-        self.refused: Counter[Obstacle] = Counter()
+        self.refused: Counter[CommitObstacle] = Counter()
         self.expired = 0
         self.superseded = 0
-        self.reinit_at: float | None = None
-        self._last = 0
+        self.reinit_at: float | None = None  # When the next periodic generation is due.
+        self._last_number = 0
 
     @property
     def current(self) -> frozenset[int]:
-        """Numbers of the active generation and of the pending one."""
+        """The numbers of the active generation and, if there is one, the pending generation."""
         return frozenset((self.active, *([self.pending.key.generation] if self.pending is not None else ())))
 
-    def bootstrap(self, taken: DesiredMap, now: float) -> None:
-        """The first map: nothing is there that could be swapped."""
+    def bootstrap(self, accepted: DesiredMap) -> None:
+        """Activate generation 1 for the first map. It needs no commit because there is nothing to replace."""
         if self.active:
             raise PoolBugError("the pool has a generation already")
-        self._last = self.active = 1
-        self.committed, self.committed_at = taken, now
+        self._last_number = self.active = 1
+        self.committed = accepted
 
-    def want(self, trigger: Trigger, taken: DesiredMap, now: float) -> Pending | None:
-        """A generation for this map; the pending one that it supersedes, if there was another."""
-        before = self.pending
-        anew = trigger is not Trigger.MAP
-        if before is not None and (before.key.map_hash, before.key.revision) == (taken.hash, taken.revision):
-            self.pending = replace(before, fresh=before.fresh or anew, triggers=before.triggers | {trigger})
+    def request(self, trigger: Trigger, accepted: DesiredMap, now: float) -> PendingGeneration | None:
+        """Request a generation for the accepted map. Return the pending generation that it supersedes, if any."""
+        previous = self.pending
+        replace_all = trigger is not Trigger.MAP
+        if previous is not None and (previous.key.map_hash, previous.key.revision) == (
+            accepted.hash,
+            accepted.revision,
+        ):
+            self.pending = replace(
+                previous, replace_all=previous.replace_all or replace_all, triggers=previous.triggers | {trigger}
+            )
             return None
-        self._last += 1
-        self.pending = Pending(
-            GenerationKey(self._last, taken.hash, taken.revision),
-            taken,
-            anew or (before is not None and before.fresh),
-            frozenset({trigger}) | (before.triggers if before is not None else frozenset()),
+        self._last_number += 1
+        self.pending = PendingGeneration(
+            GenerationKey(self._last_number, accepted.hash, accepted.revision),
+            accepted,
+            replace_all or (previous is not None and previous.replace_all),
+            frozenset({trigger}) | (previous.triggers if previous is not None else frozenset()),
             now,
-            before.wanted_since if before is not None else now,
+            previous.requested_at if previous is not None else now,
         )
-        self.superseded += before is not None
-        return before
+        self.superseded += previous is not None
+        return previous
 
-    def renew(self, now: float) -> Pending:
-        """The pending one has expired: another of the same kind in its place."""
-        before = self.pending
-        if before is None:
-            raise PoolBugError("nothing is pending that could be renewed")
+    def expire(self, now: float) -> PendingGeneration:
+        """Expire and return the pending generation, and start another attempt under a new number.
+
+        A purely periodic generation is not retried, because the next interval requests it again.
+        """
+        previous = self.drop()
+        if previous is None:
+            raise PoolBugError("there is no pending generation to expire")
         self.expired += 1
-        self._last += 1
-        key = replace(before.key, generation=self._last)
-        self.pending = replace(before, key=key, created_at=now)
-        return before
+        if previous.triggers - {Trigger.PERIODIC}:
+            self._last_number += 1
+            self.pending = replace(previous, key=replace(previous.key, generation=self._last_number), created_at=now)
+        return previous
 
-    def drop(self) -> Pending | None:
-        """The pending one is wanted no more."""
-        before, self.pending = self.pending, None
-        return before
+    def drop(self) -> PendingGeneration | None:
+        """Discard and return the pending generation, if any."""
+        previous, self.pending = self.pending, None
+        return previous
 
-    def lapsed(self, policy: PoolPolicy, now: float) -> bool:
-        """Whether the pending one has expired."""
+    def has_expired(self, policy: PoolPolicy, now: float) -> bool:
+        """Return whether the pending generation is older than `pending_ttl_s`."""
         return self.pending is not None and now - self.pending.created_at >= policy.pending_ttl_s
 
-    def validate(self, key: GenerationKey, taken: DesiredMap | None, policy: PoolPolicy, now: float) -> Obstacle:
-        """Whether the key is still that of the pending generation, and that of the map."""
+    def validate(
+        self, key: GenerationKey, accepted: DesiredMap | None, policy: PoolPolicy, now: float
+    ) -> CommitObstacle:
+        """Check that `key` still identifies the unexpired pending generation and the accepted map."""
         if self.pending is None or self.pending.key != key:
-            return Obstacle.NOT_PENDING
-        if taken is None or (taken.hash, taken.revision) != (key.map_hash, key.revision):
-            return Obstacle.MAP_MOVED
-        return Obstacle.EXPIRED if self.lapsed(policy, now) else Obstacle.NONE
+            return CommitObstacle.NOT_PENDING
+        if accepted is None or (accepted.hash, accepted.revision) != (key.map_hash, key.revision):
+            return CommitObstacle.MAP_CHANGED
+        return CommitObstacle.EXPIRED if self.has_expired(policy, now) else CommitObstacle.NONE
 
-    def commit(self, missing: frozenset[Group], now: float) -> None:
-        """The pending generation is the active one from here on."""
+    def commit(self, missing: frozenset[CellFamily]) -> None:
+        """Make the pending generation active. `missing` lists the groups that it does not cover."""
         pending = self.pending
         if pending is None:
-            raise PoolBugError("nothing is pending that could be committed")
-        self.active, self.committed, self.committed_at = pending.key.generation, pending.map, now
-        self.pending, self.left_missing = None, missing
+            raise PoolBugError("there is no pending generation to commit")
+        self.active, self.committed = pending.key.generation, pending.map
+        self.pending, self.missing_at_commit = None, missing
         self.commits.update(pending.triggers)
 
-    def check(self, taken: DesiredMap | None) -> None:
-        """Raises PoolBugError."""
+    def check(self, accepted: DesiredMap | None) -> None:
+        """Raise PoolBugError if the pending generation's number or map is inconsistent."""
         pending = self.pending
         if pending is None:
             return
-        if pending.key.generation <= self.active or pending.key.generation > self._last:
+        if pending.key.generation <= self.active or pending.key.generation > self._last_number:
             raise PoolBugError(f"generation {pending.key.generation} is pending, {self.active} active")
-        if taken is None or pending.map.hash != taken.hash:
-            raise PoolBugError("the pending generation is for another map than the one that was taken")
+        if accepted is None or pending.map.hash != accepted.hash:
+            raise PoolBugError("the pending generation does not match the accepted map")
 
 
-def is_fresh(record: WriterRecord, pending: Pending) -> bool:
-    """Whether the writer covers for the pending generation."""
-    endpoint = pending.map.by_key.get(record.key)
-    if endpoint is None or not record.standing:
+def is_fresh(record: WriterRecord, pending: PendingGeneration) -> bool:
+    """Return whether the writer counts towards the pending generation's coverage."""
+    if not record.in_generation or not pending.lists(record):
         return False
-    if record.incarnation and record.incarnation < endpoint.incarnation:
-        return False
-    return record.generation == pending.key.generation or (not pending.fresh and record.active)
+    return record.generation == pending.key.generation or (not pending.replace_all and record.active)
 
 
 def assess(
-    pending: Pending,
+    pending: PendingGeneration,
     records: Collection[WriterRecord],
     used: Collection[EndpointKey],
-    in_effect: Collection[Endpoint],
+    dialable: Collection[Endpoint],
     policy: PoolPolicy,
 ) -> Assessment:
-    """What a commit would find now. ``used``: endpoints that should have writers at all (not drained, not capped).
+    """Measure the pending generation's coverage and decide whether it can be committed.
 
-    ``in_effect``: those whose cells are wanted, vanished ones in their grace among them.
+    Args:
+        pending: The generation to assess.
+        records: All writers.
+        used: The listed endpoints that should have at least one writer (neither drained nor capped to zero).
+        dialable: The endpoints whose cells must stay covered, including vanished ones in their grace period.
+        policy: The current policy.
     """
-    fresh = cover(records, lambda record: is_fresh(record, pending))
+    fresh = count_coverage(records, lambda record: is_fresh(record, pending))
     endpoints = [endpoint for endpoint in pending.map.endpoints if endpoint.key in used]
     groups = groups_of(endpoints)
-    serving = cover(records)
-    # A cell that has its minimum, or less than that, must not come out of the commit with fewer.
-    least = {cell: min(policy.survivability_min, count) for cell, count in serving.cells.items()}
-    short = {group.cell for group in groups if fresh.cells[group.cell] < least.get(group.cell, 0)}
-    # Nor must one that no endpoint of the map is to serve, but that is wanted all the same.
-    graced = {endpoint.key for endpoint in in_effect} - pending.map.by_key.keys()
-    kept = cover(records, lambda record: is_fresh(record, pending) or (record.active and record.key in graced))
-    wanted = groups_of(in_effect)
-    bare = {group.cell for group in wanted if kept.cells[group.cell] < least.get(group.cell, 0)}
+    serving = count_coverage(records)
+    # A commit must not take a cell below its minimum, or reduce a cell that is already below it.
+    minimum = {cell: min(policy.survivability_min, count) for cell, count in serving.cells.items()}
+    short_cells = {group.cell for group in groups if fresh.cells[group.cell] < minimum.get(group.cell, 0)}
+    # The same applies to cells that only vanished or capped endpoints still require.
+    in_grace = {endpoint.key for endpoint in dialable} - pending.map.by_key.keys()
+    kept = count_coverage(
+        records, lambda record: is_fresh(record, pending) or (record.active and record.key in in_grace)
+    )
+    required = groups_of(dialable)
+    exposed_cells = {group.cell for group in required if kept.cells[group.cell] < minimum.get(group.cell, 0)}
     missing_groups = frozenset(
-        [group for group in groups if not fresh.groups[group] or group.cell in short]
-        + [group for group in wanted if group.cell in bare]
+        [group for group in groups if not fresh.groups[group] or group.cell in short_cells]
+        + [group for group in required if group.cell in exposed_cells]
     )
     in_use = [endpoint.key for endpoint in endpoints if serving.endpoints[endpoint.key]]
     missing_endpoints = frozenset(key for key in in_use if not fresh.endpoints[key])
-    of = len(groups | missing_groups)
-    ratio = min(_share(len(missing_groups), of), _share(len(missing_endpoints), len(in_use)))
-    obstacle = Obstacle.NONE
-    if not pending.map.endpoints and +serving.endpoints:
-        obstacle = Obstacle.EMPTY_MAP
+    total = len(groups | missing_groups)
+    ratio = min(_covered_fraction(len(missing_groups), total), _covered_fraction(len(missing_endpoints), len(in_use)))
+    obstacle = CommitObstacle.NONE
+    if not pending.map.endpoints and any(serving.endpoints.values()):
+        obstacle = CommitObstacle.EMPTY_MAP
     elif ratio < policy.min_fresh_ratio:
-        obstacle = Obstacle.RATIO
+        obstacle = CommitObstacle.RATIO
     elif (missing_groups or missing_endpoints) and policy.stale_mode is StaleMode.NEVER:
-        obstacle = Obstacle.MISSING
+        obstacle = CommitObstacle.MISSING
     return Assessment(fresh, missing_groups, missing_endpoints, ratio, obstacle)
 
 
-def covers(assessment: Assessment, record: WriterRecord) -> bool:
-    """Whether the fresh writers do all that this old one does: for its cell-families and for its endpoint."""
+def is_replaced(assessment: Assessment, record: WriterRecord) -> bool:
+    """Return whether fresh writers cover this old writer's endpoint and all of its groups."""
     lost = assessment.missing_groups & set(record.endpoint.groups)
     return not lost and record.key not in assessment.missing_endpoints
 
 
-def uncovered(groups: Iterable[Group], found: Cover) -> frozenset[Group]:
-    """Those without a serving writer."""
-    return frozenset(group for group in groups if not found.groups[group])
+def uncovered(groups: Iterable[CellFamily], coverage: Coverage) -> frozenset[CellFamily]:
+    """Return the groups that have no writer in `coverage`."""
+    return frozenset(group for group in groups if not coverage.groups[group])
 
 
-def _share(missing: int, of: int) -> float:
-    return 1.0 - missing / of if of else 1.0
+def _covered_fraction(missing: int, total: int) -> float:
+    return 1.0 - missing / total if total else 1.0

@@ -1,83 +1,150 @@
-"""The writers there are: the one owner of every writer's record and contour.
+"""The pool's writers (tunnels to worker endpoints): their lifecycle, the coverage they provide, and draining.
 
-A record lives from publication to the end of its tunnel. Once the pool has decided to close a writer (``closing``) it
-takes no binds and counts for nothing but memory, until its tunnel says that it has ended.
+A writer's *contour* is its lifecycle state, and it only moves forward:
+
+    Warm      Connected and validated, but not yet used for routes (requests).
+    Active    Accepts new routes.
+    Draining  Accepts no new routes, except as a fallback. Open routes continue.
+
+`TRANSITIONS` lists every allowed change. *Coverage* is the number of writers that can accept a route, counted per cell
+(a model in a zone), per cell and address family, and per endpoint. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
+from operator import attrgetter
 from typing import TypeVar
 
-from .contours import Contour, Move, after
-from .model import Cell, Endpoint, EndpointKey, PoolBugError, WriterId
+from .model import Cell, CellFamily, Endpoint, EndpointKey, PoolBugError, WriterId
+from .policy import PoolPolicy
+
+
+class Contour(Enum):
+    """A writer's lifecycle state. GONE appears only in the transition table."""
+
+    WARM = "warm"
+    ACTIVE = "active"
+    DRAINING = "draining"
+    GONE = "gone"
+
+
+class Transition(Enum):
+    """The reason for a change of contour. The values are metric labels."""
+
+    COMMITTED = "committed"  # The writer's generation is the active one.
+    LACKED_COVERAGE = "lacked-coverage"  # Its cell or endpoint needs it before its generation is committed.
+    COVERED = "covered"  # A newer generation replaces it.
+    LEFT_STALE = "left-stale"  # A newer generation has no replacement for it, so it becomes a fallback.
+    ENDPOINT_GONE = "endpoint-gone"  # Its endpoint was removed.
+    REPLACED = "replaced"  # A successor writer or a new worker process replaces it.
+    SHRUNK = "shrunk"  # Its endpoint has more writers than the target.
+    OPERATOR = "operator"  # An operator drained its endpoint.
+    SHUTDOWN = "shutdown"  # The pool is shutting down.
+    EMPTIED = "emptied"  # Its last route ended.
+    DEADLINE = "deadline"  # It reached the force-close deadline.
+    THRESHOLD = "threshold"  # Its cell has too many draining writers.
+    EVICTED = "evicted"  # It is closed without waiting for its routes.
+    ABANDONED = "abandoned"  # It became unnecessary before it was activated.
+    LOST = "lost"  # Its tunnel ended without the pool closing it.
+
+
+TRANSITIONS: dict[tuple[Contour, Transition], Contour] = {
+    (Contour.WARM, Transition.COMMITTED): Contour.ACTIVE,
+    (Contour.WARM, Transition.LACKED_COVERAGE): Contour.ACTIVE,
+    (Contour.WARM, Transition.ABANDONED): Contour.GONE,
+    (Contour.WARM, Transition.LOST): Contour.GONE,
+    (Contour.ACTIVE, Transition.COVERED): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.LEFT_STALE): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.ENDPOINT_GONE): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.REPLACED): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.SHRUNK): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.OPERATOR): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.SHUTDOWN): Contour.DRAINING,
+    (Contour.ACTIVE, Transition.LOST): Contour.GONE,
+    (Contour.DRAINING, Transition.EMPTIED): Contour.GONE,
+    (Contour.DRAINING, Transition.DEADLINE): Contour.GONE,
+    (Contour.DRAINING, Transition.THRESHOLD): Contour.GONE,
+    (Contour.DRAINING, Transition.EVICTED): Contour.GONE,
+    (Contour.DRAINING, Transition.LOST): Contour.GONE,
+}
+
+
+def next_contour(contour: Contour, transition: Transition) -> Contour:
+    """Return the contour after a transition. Raises PoolBugError if the transition is not allowed."""
+    try:
+        return TRANSITIONS[contour, transition]
+    except KeyError:
+        raise PoolBugError(f"transition {transition.value} is not allowed for a {contour.value} writer") from None
+
 
 K = TypeVar("K")
 
 
 @dataclass(slots=True, eq=False)
 class WriterRecord:
-    """One writer. Times are the caller's monotonic seconds."""
+    """The state of one writer, from its publication until its tunnel has ended."""
 
     writer: WriterId
-    endpoint: Endpoint  # as last listed
+    endpoint: Endpoint  # As last listed in the endpoint map.
     generation: int
     opened_at: float
-    incarnation: int  # of the process it leads to: as the map had it at the dial, or as learnt since; 0 = not known
-    learnt: bool = False  # whether the process itself has said so
+    epoch: int  # The epoch of the worker process; 0 if unknown.
+    epoch_confirmed: bool = False  # Whether the epoch comes from the process itself instead of the map.
     contour: Contour = Contour.WARM
-    since: float = 0.0  # in this contour
-    why: Move | None = None  # the move that led here
-    bound: int = 0
-    idle_since: float | None = 0.0  # without routes; None while any is bound
-    degraded: frozenset[str] = frozenset()
+    since: float = 0.0  # When the writer entered its contour.
+    last_transition: Transition | None = None
+    bound: int = 0  # The number of open routes.
+    idle_since: float | None = 0.0  # None while a route is open.
+    degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
     degraded_since: float | None = None
-    closing: Move | None = None
-    # Of a draining writer: still taken by binds that find nothing else, and until when (None = until covered).
-    fallback: bool = False
-    stale_until: float | None = None
-    warned: bool = False
-    superseded: bool = False  # its process has been replaced by another
+    closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
+    fallback: bool = False  # Whether this draining writer accepts routes that no Active writer can take.
+    stale_until: float | None = None  # When the fallback role expires; None if it lasts until it is replaced.
+    warned: bool = False  # Whether the drain TTL warning was issued.
+    superseded: bool = False  # Whether a newer process has replaced the one that this writer leads to.
 
     @property
     def key(self) -> EndpointKey:
-        """Its endpoint's."""
+        """The key of the writer's endpoint."""
         return self.endpoint.key
 
     @property
     def live(self) -> bool:
-        """Not on its way out of the inventory."""
+        """Whether the pool has not started to close the writer."""
         return self.closing is None
 
     @property
-    def standing(self) -> bool:
-        """Neither draining nor on its way out: it belongs to a generation."""
+    def in_generation(self) -> bool:
+        """Whether the writer is live and Warm or Active, and so belongs to the active or pending generation."""
         return self.closing is None and self.contour is not Contour.DRAINING
 
     @property
     def active(self) -> bool:
-        """Takes regular binds."""
+        """Whether the writer is live and Active."""
         return self.contour is Contour.ACTIVE and self.closing is None
 
     @property
     def serving(self) -> bool:
-        """Takes binds, regular ones or as the last resort: what coverage counts."""
+        """Whether the writer accepts new routes, because it is Active or a fallback."""
         return self.closing is None and (self.contour is Contour.ACTIVE or self.fallback)
 
 
 @dataclass(slots=True)
 class Churn:
-    """What came and went; monotonic."""
+    """Cumulative counts of writers added and removed."""
 
     connects: int = 0
-    reconnects: int = 0  # connects to an endpoint that had lost a writer
-    removals: dict[Move, int] = field(default_factory=dict)
-    writer_seconds: float = 0.0  # of writers that are gone
+    reconnects: int = 0  # Connects to an endpoint that had lost a writer.
+    removals: dict[Transition, int] = field(default_factory=dict)
+    writer_seconds: float = 0.0  # The total lifetime of all removed writers.
 
 
 class Inventory:
-    """See the module. Iteration is in the order of writer ids."""
+    """All writer records, indexed by endpoint, worker and cell. Iteration is in order of publication."""
 
     def __init__(self) -> None:
         self._writers: dict[WriterId, WriterRecord] = {}
@@ -86,8 +153,7 @@ class Inventory:
         self._cells: dict[Cell, dict[WriterId, WriterRecord]] = {}
         self._lost: set[EndpointKey] = set()
         self.churn = Churn()
-        self.version = 0
-        """Changes with all that selection depends on but load."""
+        self.version = 0  # Incremented by every change that invalidates the selector's cached candidates.
 
     def __len__(self) -> int:
         return len(self._writers)
@@ -99,27 +165,27 @@ class Inventory:
         return writer in self._writers
 
     def get(self, writer: WriterId) -> WriterRecord | None:
-        """None once it is gone."""
+        """Return the writer's record, or None if it is not in the inventory."""
         return self._writers.get(writer)
 
     def of_endpoint(self, key: EndpointKey) -> tuple[WriterRecord, ...]:
-        """Its writers."""
+        """Return the writers to one endpoint."""
         return tuple(self._endpoints.get(key, {}).values())
 
     def of_worker(self, worker: str) -> tuple[WriterRecord, ...]:
-        """Writers to any address of the worker."""
+        """Return the writers to any address of a worker."""
         return tuple(self._workers.get(worker, {}).values())
 
     def of_cell(self, cell: Cell) -> tuple[WriterRecord, ...]:
-        """Writers to endpoints that serve the cell."""
+        """Return the writers to any endpoint of a cell."""
         return tuple(self._cells.get(cell, {}).values())
 
     def bound(self) -> int:
-        """Routes on all writers."""
+        """Return the number of open routes on all writers."""
         return sum(record.bound for record in self._writers.values())
 
     def add(self, record: WriterRecord, now: float) -> None:
-        """A validated tunnel enters, Warm."""
+        """Add a newly connected writer as Warm."""
         if record.writer in self._writers:
             raise PoolBugError(f"writer {record.writer} is in the inventory already")
         record.contour, record.since, record.idle_since = Contour.WARM, now, now
@@ -131,30 +197,30 @@ class Inventory:
             self.churn.reconnects += 1
         self.version += 1
 
-    def move(self, record: WriterRecord, move: Move, now: float) -> None:
-        """To another contour. Raises PoolBugError if the table has no such move."""
-        contour = after(record.contour, move)
+    def transition(self, record: WriterRecord, transition: Transition, now: float) -> None:
+        """Move a live writer to Active or Draining. Raises PoolBugError if the transition is not allowed."""
+        contour = next_contour(record.contour, transition)
         if contour is Contour.GONE or not record.live:
-            raise PoolBugError(f"writer {record.writer} cannot {move.value}: it leaves by close and remove")
-        record.contour, record.since, record.why = contour, now, move
+            raise PoolBugError(f"writer {record.writer} cannot take {transition.value}; use close() and remove()")
+        record.contour, record.since, record.last_transition = contour, now, transition
         self.version += 1
 
-    def close(self, record: WriterRecord, move: Move) -> None:
-        """On its way out; its tunnel's end removes it."""
-        if after(record.contour, move) is not Contour.GONE or not record.live:
-            raise PoolBugError(f"writer {record.writer} cannot be closed by {move.value}")
-        record.closing, record.fallback = move, False
+    def close(self, record: WriterRecord, transition: Transition) -> None:
+        """Mark a writer as closing. Its record stays until the tunnel ends and `remove` is called."""
+        if next_contour(record.contour, transition) is not Contour.GONE or not record.live:
+            raise PoolBugError(f"writer {record.writer} cannot be closed by {transition.value}")
+        record.closing, record.fallback = transition, False
         self.version += 1
 
     def remove(self, writer: WriterId, now: float) -> WriterRecord | None:
-        """Its tunnel has ended; None if it was never here or is gone already."""
+        """Remove and return the record of a writer whose tunnel ended, or return None if it is unknown."""
         record = self._writers.pop(writer, None)
         if record is None:
             return None
-        move = record.closing or Move.LOST
-        after(record.contour, move)
+        transition = record.closing or Transition.LOST
+        next_contour(record.contour, transition)
         self._unindex(record)
-        self.churn.removals[move] = self.churn.removals.get(move, 0) + 1
+        self.churn.removals[transition] = self.churn.removals.get(transition, 0) + 1
         self.churn.writer_seconds += now - record.opened_at
         if record.closing is None:
             self._lost.add(record.key)
@@ -162,37 +228,37 @@ class Inventory:
         return record
 
     def count_bound(self, record: WriterRecord, change: int, now: float) -> None:
-        """A route was bound (+1) or has ended (-1)."""
+        """Adjust the writer's route count: +1 when a route is bound, -1 when one ends."""
         record.bound += change
         if record.bound < 0:
-            raise PoolBugError(f"writer {record.writer} has fewer than no routes")
+            raise PoolBugError(f"writer {record.writer} has a negative route count")
         if record.bound:
             record.idle_since = None
         elif record.idle_since is None:
             record.idle_since = now
 
     def set_degraded(self, record: WriterRecord, reasons: frozenset[str], now: float) -> None:
-        """Its health as the tunnel sees it."""
+        """Record the health that the writer's tunnel reports."""
         if record.degraded != reasons:
             record.degraded_since = None if not reasons else record.degraded_since or now
             record.degraded = reasons
             self.version += 1
 
-    def identify(self, record: WriterRecord, incarnation: int) -> None:
-        """The process behind it has said which it is."""
-        if record.incarnation != incarnation or not record.learnt:
-            record.incarnation, record.learnt = incarnation, True
+    def identify(self, record: WriterRecord, epoch: int) -> None:
+        """Record the epoch that the worker process reported on this writer."""
+        if record.epoch != epoch or not record.epoch_confirmed:
+            record.epoch, record.epoch_confirmed = epoch, True
             self.version += 1
 
     def set_fallback(self, record: WriterRecord, fallback: bool, until: float | None = None) -> None:
-        """Whether a draining writer is still taken as the last resort."""
+        """Set whether, and until when, a draining writer accepts routes as a last resort."""
         if record.contour is not Contour.DRAINING or not record.live:
-            raise PoolBugError(f"writer {record.writer} is no draining one")
+            raise PoolBugError(f"writer {record.writer} is not draining and cannot be a fallback")
         record.fallback, record.stale_until = fallback, until
         self.version += 1
 
-    def relist(self, endpoint: Endpoint) -> None:
-        """The endpoint is listed with other cells or another incarnation."""
+    def update_endpoint(self, endpoint: Endpoint) -> None:
+        """Reindex an endpoint's writers after its cells or epoch changed in the map."""
         for record in self.of_endpoint(endpoint.key):
             self._unindex(record)
             record.endpoint = endpoint
@@ -200,11 +266,11 @@ class Inventory:
         self.version += 1
 
     def forget_losses(self, keys: Iterable[EndpointKey]) -> None:
-        """Endpoints that are gone for good."""
+        """Stop tracking reconnects for endpoints that were removed."""
         self._lost.difference_update(keys)
 
     def check(self) -> None:
-        """Raises PoolBugError if the indexes do not say what the records say."""
+        """Raise PoolBugError if the indexes and the records disagree."""
         listed = {writer: record for writers in self._endpoints.values() for writer, record in writers.items()}
         if listed != self._writers:
             raise PoolBugError("the index by endpoint disagrees with the inventory")
@@ -228,14 +294,140 @@ class Inventory:
             self._cells.setdefault(cell, {})[record.writer] = record
 
     def _unindex(self, record: WriterRecord) -> None:
-        _drop(self._endpoints, record.key, record.writer)
-        _drop(self._workers, record.key.worker, record.writer)
+        _remove_from_index(self._endpoints, record.key, record.writer)
+        _remove_from_index(self._workers, record.key.worker, record.writer)
         for cell in record.endpoint.cells:
-            _drop(self._cells, cell, record.writer)
+            _remove_from_index(self._cells, cell, record.writer)
 
 
-def _drop(index: dict[K, dict[WriterId, WriterRecord]], key: K, writer: WriterId) -> None:
+def _remove_from_index(index: dict[K, dict[WriterId, WriterRecord]], key: K, writer: WriterId) -> None:
     writers = index[key]
     del writers[writer]
     if not writers:
         del index[key]
+
+
+@dataclass(slots=True)
+class Coverage:
+    """Writer counts. A writer to an endpoint that serves several models counts in each of their cells."""
+
+    cells: Counter[Cell] = field(default_factory=Counter)
+    groups: Counter[CellFamily] = field(default_factory=Counter)
+    endpoints: Counter[EndpointKey] = field(default_factory=Counter)
+
+    def add(self, record: WriterRecord, change: int = 1) -> None:
+        """Count a writer, or subtract it if `change` is -1."""
+        self.endpoints[record.key] += change
+        for group in record.endpoint.groups:
+            self.groups[group] += change
+            self.cells[group.cell] += change
+
+    def can_spare(self, records: Iterable[WriterRecord], required: Collection[Cell], minimum: int) -> bool:
+        """Return whether `records` can be removed without leaving one of their required cells below `minimum`."""
+        return not self.cells_short_without(records, required, minimum)
+
+    def cells_short_without(
+        self, records: Iterable[WriterRecord], required: Collection[Cell], minimum: int
+    ) -> frozenset[Cell]:
+        """Return the required cells of `records` that would have fewer than `minimum` writers without them."""
+        removed = Counter(cell for record in records if record.serving for cell in record.endpoint.cells)
+        return frozenset(
+            cell for cell, count in removed.items() if cell in required and self.cells[cell] - count < minimum
+        )
+
+
+def count_coverage(
+    records: Iterable[WriterRecord], include: Callable[[WriterRecord], bool] = attrgetter("serving")
+) -> Coverage:
+    """Count the writers that satisfy `include`, by default those that accept new routes."""
+    coverage = Coverage()
+    for record in records:
+        if include(record):
+            coverage.add(record)
+    return coverage
+
+
+def cells_of(endpoints: Iterable[Endpoint]) -> frozenset[Cell]:
+    """Return all cells that the endpoints serve."""
+    return frozenset(cell for endpoint in endpoints for cell in endpoint.cells)
+
+
+def groups_of(endpoints: Iterable[Endpoint]) -> frozenset[CellFamily]:
+    """Return all cell-family groups that the endpoints belong to."""
+    return frozenset(group for endpoint in endpoints for group in endpoint.groups)
+
+
+def sole_endpoints(endpoints: Collection[Endpoint]) -> frozenset[EndpointKey]:
+    """Return the endpoints that are the only endpoint of some cell."""
+    by_cell: dict[Cell, list[EndpointKey]] = {}
+    for endpoint in endpoints:
+        for cell in endpoint.cells:
+            by_cell.setdefault(cell, []).append(endpoint.key)
+    return frozenset(keys[0] for keys in by_cell.values() if len(keys) == 1)
+
+
+@dataclass(frozen=True, slots=True)
+class DrainSweep:
+    """The draining writers to close, each with the reason, and those to warn about."""
+
+    close: tuple[tuple[WriterRecord, Transition], ...]
+    warn: tuple[WriterRecord, ...]
+
+
+def fallback_can_end(
+    record: WriterRecord,
+    active: Coverage,
+    serving: Coverage,
+    listed: Collection[EndpointKey],
+    required: Collection[CellFamily],
+    policy: PoolPolicy,
+    now: float,
+) -> bool:
+    """Return whether a fallback writer should stop accepting routes.
+
+    It stops once Active writers replace it or its stale TTL expires, unless a cell would fall below its minimum.
+
+    Args:
+        record: The fallback writer.
+        active: Coverage by Active writers only.
+        serving: Coverage including fallbacks.
+        listed: The endpoints in the accepted map.
+        required: The cell-family groups that must stay covered.
+        policy: The current policy.
+        now: The current time.
+    """
+    covered = all(active.groups[group] for group in record.endpoint.groups if group in required)
+    expired = record.stale_until is not None and now >= record.stale_until
+    if not (covered and (active.endpoints[record.key] or record.key not in listed)) and not expired:
+        return False
+    # The checks above are per address family. The cell as a whole must also keep its minimum.
+    return serving.can_spare((record,), {group.cell for group in required}, policy.survivability_min)
+
+
+def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: float) -> DrainSweep:
+    """Select the draining writers to close or warn about. Fallbacks are exempt.
+
+    A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest in a cell that
+    exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning.
+    """
+    draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
+    close: dict[WriterRecord, Transition] = {}
+    warn = []
+    for record in draining:
+        age = now - record.since
+        if not record.bound:
+            close[record] = Transition.EMPTIED
+        elif age >= policy.force_close_after_s:
+            close[record] = Transition.DEADLINE
+        elif age >= policy.drain_ttl_s and not record.warned:
+            warn.append(record)
+    by_cell: dict[Cell, list[WriterRecord]] = {}
+    for record in draining:
+        for cell in record.endpoint.cells:
+            by_cell.setdefault(cell, []).append(record)
+    for _cell, members in sorted(by_cell.items()):
+        staying = [record for record in members if record not in close]
+        excess = len(staying) - policy.drain_threshold
+        for record in sorted(staying, key=lambda record: (record.since, record.writer))[: max(0, excess)]:
+            close[record] = Transition.THRESHOLD
+    return DrainSweep(tuple(close.items()), tuple(warn))

@@ -1,4 +1,4 @@
-"""What the pool is about: endpoints, the cells they serve, and the names of things. Immutable values."""
+"""Immutable value types shared by the tunnel pool's modules: endpoints, cells and bind targets."""
 
 from __future__ import annotations
 
@@ -8,25 +8,28 @@ from typing import Protocol, TypeVar
 
 T = TypeVar("T")
 
-# A model fingerprint in a zone, as the pool's user spells it: the unit that must stay covered. Opaque here.
+# One model in one zone, which the pool keeps reachable. The string is opaque to the pool.
 Cell = str
-# "ipv4" or "ipv6": which way an endpoint is reached.
+# An IP address family: "ipv4" or "ipv6".
 Family = str
-# Given to a tunnel when its dial is asked for; never used again in this process.
+# Identifies a writer (a pooled tunnel) from the start of its dial. Ids are never reused within a pool.
 WriterId = int
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class EndpointKey:
-    """What tells endpoints apart: a worker may be reached at several addresses."""
+    """The identity of an endpoint. One worker can listen on several addresses."""
 
     worker: str
     address: str
 
+    def __str__(self) -> str:
+        return f"{self.worker} at {self.address}"
+
 
 @dataclass(frozen=True, slots=True, order=True)
-class Group:
-    """A cell-family: the part of a cell that is reached one way."""
+class CellFamily:
+    """The group of a cell's endpoints that share an address family."""
 
     cell: Cell
     family: Family
@@ -34,19 +37,25 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A worker's tunnel address and the cells it serves: one for each of its models.
+    """An address at which a worker accepts tunnels.
 
-    ``incarnation`` grows with each new process behind the address; 0 = not known. ``family`` may be left empty: it is
-    then read off the address. ``groups``: the cell-families it belongs to.
+    Attributes:
+        worker: The worker's id.
+        address: HOST:PORT.
+        cells: One cell for each model that the worker serves.
+        epoch: Increases with each restart of the worker process; 0 if unknown.
+        family: The address family. If empty, it is derived from the address.
+        key: The endpoint's identity (derived).
+        groups: The cell-family groups that the endpoint belongs to (derived).
     """
 
     worker: str
     address: str
     cells: tuple[Cell, ...] = ()
-    incarnation: int = 0
+    epoch: int = 0
     family: Family = ""
     key: EndpointKey = field(init=False, repr=False, compare=False)
-    groups: tuple[Group, ...] = field(init=False, repr=False, compare=False)
+    groups: tuple[CellFamily, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.worker or not self.address:
@@ -55,11 +64,11 @@ class Endpoint:
         if not self.family:
             object.__setattr__(self, "family", "ipv6" if self.address.startswith("[") else "ipv4")
         object.__setattr__(self, "key", EndpointKey(self.worker, self.address))
-        object.__setattr__(self, "groups", tuple(Group(cell, self.family) for cell in self.cells))
+        object.__setattr__(self, "groups", tuple(CellFamily(cell, self.family) for cell in self.cells))
 
 
-class Chance(Protocol):
-    """A source of chance: ``random.Random`` is one. Handed in, so that what the pool decides can be replayed."""
+class RandomSource(Protocol):
+    """The part of `random.Random` that the pool uses. It is injected so that decisions are reproducible."""
 
     def uniform(self, a: float, b: float, /) -> float: ...
 
@@ -68,18 +77,18 @@ class Chance(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class WorkerTarget:
-    """Bind to this worker, over whichever of its tunnels: the policy has chosen it.
+    """A request for a route to one specific worker, over any of its tunnels.
 
-    ``incarnation``: only tunnels that may lead to that process; 0 = any.
+    A nonzero `epoch` excludes tunnels that are known to lead to a different process of that worker.
     """
 
     worker: str
-    incarnation: int = 0
+    epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class CellTarget:
-    """Bind to any worker of this cell."""
+    """A request for a route to any worker of a cell."""
 
     cell: Cell
 
@@ -88,4 +97,4 @@ Target = WorkerTarget | CellTarget
 
 
 class PoolBugError(Exception):
-    """The pool's own books do not agree: a bug of the core or of its shell, never of the outside."""
+    """An internal invariant of the pool is violated. This is always a bug, never a network or worker failure."""

@@ -1,156 +1,295 @@
-"""The pool's shell: obeys what ``PoolCore`` decides, over tunnels. Decides nothing itself.
+"""`TunnelPool`: the tunnel pool's public interface and all of its I/O.
 
-Everything that changes the core is a plain call on the event loop. What takes time has a task of its own (a dial and
-the tunnel it came to, a probe, the wait for the publication guard before a commit) and comes back as an event.
+The pool keeps a few tunnels (*writers*) open to each worker endpoint, and `bind` opens a route for one request on one
+of them. All decisions are made by `core.PoolCore`. This module sends it events and applies the effects that it returns.
+Dials, probes and generation commits run in their own tasks and report back with further events.
 
-``bind`` takes the registry's binding lock, picks and binds in one plain call, and only then waits, without the lock, if
-there was nothing to pick. So a bind sees every publication and every retirement either wholly or not at all.
+Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
+registry's binding lock, so it never sees a half-finished change to the set of writers.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 import random
 import time
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
 from types import TracebackType
 from typing import Self
 
 from libs.supervision import spawn
 from libs.tunnel import (
     EXPECTED_ENDS,
+    Carrier,
     ChannelFullError,
+    ChannelLimits,
     Closed,
     CloseReason,
     Handlers,
+    Merge,
     OnClosed,
     Registry,
     Route,
+    Side,
     Tunnel,
     TunnelClosedError,
     TunnelConfig,
+    never_merge,
 )
-from libs.tunnel.registry import call_user
+from libs.tunnel.registry import run_callback
 
 from .core import PoolCore
-from .dialling import Dialler
-from .effects import Dial as DialEffect
-from .effects import Ready
-from .errors import GoDirectError, NoCoverageError, PoolClosingError
-from .errors import PoolError as PoolError
 from .events import (
     BeginShutdown,
-    Bound,
+    BindHeld,
     CommitGeneration,
     Connected,
+    DialAbandoned,
+    DialFailed,
     DrainWorker,
-    End,
-    Ended,
+    Effects,
+    EndReason,
     HealthChanged,
     Identified,
     MapRead,
+    Notice,
     PoolEvent,
+    ProbeEnded,
+    RouteBound,
+    RouteUnbound,
     SetPolicy,
     SwapGeneration,
     Tick,
-    Unbound,
-    Wanted,
+    WriterEnded,
 )
 from .generation import GenerationKey
-from .guard import PublicationGuard
-from .hooks import Dial, Hooks, Loss, Writer
-from .model import Endpoint, Target, WriterId
+from .model import CellTarget, Endpoint, PoolBugError, Target, WriterId
 from .policy import PoolPolicy
-from .readiness import Direct, Hold, Readiness, Refusal, Refuse
-from .replacement import Reservation
-from .telemetry import PoolSnapshot
-from .tuning import tunnel_config
+from .readiness import Direct, Hold, Readiness, Refusal, Refuse, admit_without_coverage
+from .refill import Dial
+from .telemetry import PoolSnapshot, take_snapshot
 
-_GOODBYE_S = 3.0  # after the deadline of a shutdown: for tunnels to end in order
+_LOG = logging.getLogger(__name__)
+_CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close gracefully.
 _LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
+
+
+class PoolError(Exception):
+    """Base class of the errors that the pool raises from `bind`."""
+
+
+class NoCoverageError(PoolError):
+    """No tunnel to the target is available, and the policy allows no further waiting."""
+
+    def __init__(self, target: Target, reason: Refusal, readiness: Readiness, waited_s: float) -> None:
+        super().__init__(
+            f"no tunnel to {_describe_target(target)} ({reason.value}, waited {waited_s:.1f} s;"
+            f" the pool is {readiness}): offer it to another worker, or try again later"
+        )
+        self.target, self.reason, self.readiness, self.waited_s = target, reason, readiness, waited_s
+
+
+class PoolClosingError(NoCoverageError):
+    """The pool is shutting down and opens no new routes."""
+
+
+class GoDirectError(PoolError):
+    """No tunnel to the target is available, and the policy tells the caller to use a dedicated RPC."""
+
+    def __init__(self, target: Target) -> None:
+        super().__init__(f"no tunnel to {_describe_target(target)}: the pool policy requires a direct call")
+        self.target = target
+
+
+def _describe_target(target: Target) -> str:
+    if isinstance(target, CellTarget):
+        return f"any worker of cell {target.cell}"
+    return f"worker {target.worker}" + (f" at epoch {target.epoch}" if target.epoch else "")
+
+
+Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
+"""Opens a stream to an endpoint for the lifetime of one tunnel. Any exception counts as a failed dial.
+
+With mutual TLS, it must verify that the peer's certificate names the endpoint's worker.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Writer:
+    """A tunnel that has been published, that is, added to the pool."""
+
+    writer: WriterId
+    tunnel: Tunnel
+    endpoint: Endpoint
+    generation: int
+
+
+@dataclass(frozen=True, slots=True)
+class WriterLoss:
+    """How a writer's tunnel ended. `superseded` is true if a newer worker process replaced its peer."""
+
+    closed: Closed
+    superseded: bool
+
+    @property
+    def orderly(self) -> bool:
+        """Whether either side closed the tunnel deliberately and the worker process was not replaced."""
+        return self.closed.reason in EXPECTED_ENDS and not self.superseded
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """Callbacks of the pool's owner. They run on the event loop and must not block.
+
+    Attributes:
+        merge: Combines two adjacent payloads of a congested route.
+        on_control: Receives control messages, such as heartbeats. Those sent before publication are dropped.
+        on_route_dropped: Receives the id of a route that was dropped because of congestion.
+        on_writer_up: Called when a tunnel is published.
+        on_writer_lost: Called when a published tunnel ends.
+        on_notice: Receives messages for the operator.
+        on_readiness: Called when the pool's readiness changes.
+        crashed: Called once if the state machine raises. The pool is then unusable and the process should exit.
+    """
+
+    merge: Merge = never_merge
+    on_control: Callable[[Tunnel, bytes], None] | None = None
+    on_route_dropped: Callable[[int, CloseReason], None] | None = None
+    on_writer_up: Callable[[Writer], None] | None = None
+    on_writer_lost: Callable[[Writer, WriterLoss], None] | None = None
+    on_notice: Callable[[Notice], None] | None = None
+    on_readiness: Callable[[Readiness], None] | None = None
+    crashed: Callable[[BaseException], None] | None = None
+
+
+class PublicationGuard:
+    """The locks that are held while a writer is published or a generation is committed.
+
+    They are always acquired in the order writers, registry binding, reinit. The holder must not await, so a
+    cancellation arrives either before the change or after all of it. A bind takes only the binding lock, and removing a
+    tunnel or route takes no lock.
+    """
+
+    def __init__(self, binding: asyncio.Lock) -> None:
+        self.writers = asyncio.Lock()
+        self.binding = binding
+        self.reinit = asyncio.Lock()
+        self._held: AsyncExitStack | None = None
+
+    @property
+    def held(self) -> bool:
+        """Whether a task holds all three locks."""
+        return self._held is not None
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as acquiring:
+            for lock in (self.writers, self.binding, self.reinit):
+                await acquiring.enter_async_context(lock)
+            self._held = acquiring.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        held, self._held = self._held, None
+        assert held is not None
+        # Releasing a lock never suspends, so this cannot be cancelled halfway.
+        await held.aclose()
 
 
 @dataclass(frozen=True, slots=True)
 class PoolStatus:
-    """The core's snapshot, and what the data plane knows."""
+    """A snapshot of the core together with the route registry's counts."""
 
     pool: PoolSnapshot
     routes: int
     bindings: int
     permits: int
-    held: int  # binds that wait for a tunnel
-    route_ends: dict[str, int]  # by reason; monotonic
-    dropped: dict[str, int]  # inbound items without a route, by why; monotonic
+    held: int  # Binds that are waiting for a tunnel.
+    route_ends: dict[str, int]  # Cumulative count of closed routes, by reason.
+    dropped: dict[str, int]  # Cumulative count of dropped or refused messages, by reason.
 
 
 class TunnelPool:
-    """An async context manager; enter the registry first. ``config``: what no knob of the pool sets. ``clock``:
-    monotonic seconds, of the pool and of its tunnels.
+    """A self-healing pool of tunnels to workers. Use it as an async context manager inside the registry's.
+
+    Args:
+        registry: Tracks the routes of the pool's tunnels.
+        connect: Opens the stream for a new tunnel.
+        hooks: The owner's callbacks.
+        policy: The initial settings.
+        config: Tunnel settings that the policy does not override.
+        clock: Returns monotonic seconds, for the pool and its tunnels.
+        rng: The source of jitter and of random tunnel selection.
     """
 
     def __init__(
         self,
         registry: Registry,
-        dial: Dial,
+        connect: Connect,
         hooks: Hooks | None = None,
         policy: PoolPolicy | None = None,
         *,
         config: TunnelConfig | None = None,
         clock: Callable[[], float] = time.monotonic,
-        chance: random.Random | None = None,
+        rng: random.Random | None = None,
     ) -> None:
-        policy = policy or PoolPolicy()
+        policy = _with_detected_cores(policy or PoolPolicy())
         self._registry = registry
         self._hooks = hooks or Hooks()
-        self._base = config or TunnelConfig()
+        self._base_config = config or TunnelConfig()
         self._clock = clock
-        self._core = PoolCore(policy, chance or random.Random(), clock())  # noqa: S311 - jitter and choice, no secrets
-        self._config = tunnel_config(policy, self._base)
+        self._core = PoolCore(policy, rng or random.Random(), clock())  # noqa: S311 - not used for secrets
+        self._config = _tunnel_config(policy, self._base_config)
         self._guard = PublicationGuard(registry.binding_lock)
-        self._dialler = Dialler(dial, registry, self._guard, self, clock)
+        self._connect = connect
         self._handlers = Handlers(
             merge=self._hooks.merge,
-            on_control=self._control,
+            on_control=self._on_control,
             on_route_dropped=self._hooks.on_route_dropped,
-            on_tunnel_lost=self._lost,
+            on_tunnel_lost=self._on_tunnel_lost,
         )
         self._writers: dict[WriterId, Writer] = {}
         self._by_tunnel: dict[int, Writer] = {}
-        self._dials: dict[WriterId, asyncio.Task[None]] = {}
-        self._others: set[asyncio.Task[None]] = set()
-        self._committing: asyncio.Task[None] | None = None
+        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._commit_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._news = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._released = asyncio.Event()
         self._held = 0
         self._crashed = False
         registry.max_connections = policy.max_connections
 
     async def __aenter__(self) -> Self:
-        self.feed(Tick())
+        self._feed(Tick())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Whatever is left ends at once; ``shutdown`` first for an end in order."""
+        """Abort all remaining tunnels. Call `shutdown` first to close them gracefully."""
         if not self._crashed:
-            self.feed(BeginShutdown(0.0))
+            self._feed(BeginShutdown(0.0))
         if self._timer is not None:
             self._timer.cancel()
-        tasks = [*self._dials.values(), *self._others]
+        tasks = [*self._writer_tasks.values(), *self._background_tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._timer is not None:
             self._timer.cancel()
 
-    # --- what the user does ---
+    # --- Public interface ---
 
     def observe(self, endpoints: Sequence[Endpoint], revision: int) -> None:
-        """The desired map as its source has it now; call it again whenever it is read."""
-        self.feed(MapRead(tuple(endpoints), revision))
+        """Give the pool the complete endpoint map. Call this whenever the map is read."""
+        self._feed(MapRead(tuple(endpoints), revision))
 
     async def bind(
         self,
@@ -160,80 +299,89 @@ class TunnelPool:
         *,
         wait_s: float = float("inf"),
     ) -> Route:
-        """A new route to the target, its first payload on the way.
+        """Open a route to `target` and queue its first payload. No route exists if this raises.
 
-        Waits for a tunnel within the policy's wait, and no longer than ``wait_s``: who has another candidate waits
-        for none. Raises NoCoverageError, PoolClosingError, GoDirectError, and what
-        ``Tunnel.open`` does: ChannelFullError if every tunnel's command channel is full, PayloadTooLargeError,
-        TooManyRoutesError. Then nothing was bound.
+        Args:
+            target: The worker or cell to reach.
+            first_payload: The message that opens the route.
+            on_closed: Called exactly once when the route ends.
+            wait_s: Maximum wait for a tunnel. The policy's `no_coverage_wait_s` also applies.
+
+        Raises:
+            NoCoverageError: If no tunnel became available (PoolClosingError during shutdown).
+            GoDirectError: If there is no tunnel and the policy asks for a direct call.
+            ChannelFullError: If the send queue of every eligible tunnel is full.
+            PayloadTooLargeError: If the payload does not fit in a frame.
+            TooManyRoutesError: If `max_connections` routes are open.
         """
-        began = self._clock()
+        started = self._clock()
         while True:
             async with self._registry.binding_lock:
                 route = self._try_bind(target, first_payload, on_closed)
             if route is not None:
                 return route
-            waited = self._clock() - began
-            admission = self._core.admit(self._held, waited)
+            waited = self._clock() - started
+            admission = admit_without_coverage(self.policy, self.readiness, self._held, waited)
             match admission:
                 case Direct():
                     raise GoDirectError(target)
-                case Refuse(why):
-                    kind = PoolClosingError if why is Refusal.CLOSING else NoCoverageError
-                    raise kind(target, why, self._core.readiness, waited)
+                case Refuse(reason):
+                    kind = PoolClosingError if reason is Refusal.CLOSING else NoCoverageError
+                    raise kind(target, reason, self._core.readiness, waited)
                 case Hold() if waited >= wait_s:
                     raise NoCoverageError(target, Refusal.NO_COVERAGE, self._core.readiness, waited)
-                case Hold(longest_s):
-                    await self._hold(target, min(longest_s, wait_s - waited))
+                case Hold(max_wait_s):
+                    await self._hold(target, min(max_wait_s, wait_s - waited))
 
     def can_bind(self, target: Target) -> bool:
-        """Whether a bind to this target would find a tunnel now."""
-        return bool(self._core.candidates(target, self._work))
+        """Return whether a tunnel to the target is available now."""
+        return bool(self._core.candidates(target, self._load_of))
 
     def drained(self, worker: str) -> frozenset[str]:
-        """Addresses at which an operator has taken the worker out of use."""
+        """Return the worker's addresses that an operator has drained."""
         return self._core.drained(worker)
 
-    def identify(self, tunnel: Tunnel, incarnation: int) -> None:
-        """The process behind the tunnel has said which it is."""
+    def identify(self, tunnel: Tunnel, epoch: int) -> None:
+        """Record the epoch that a worker reported on a tunnel, so that tunnels to an old process can be closed."""
         writer = self._by_tunnel.get(tunnel.tunnel_id)
         if writer is not None:
-            self.feed(Identified(writer.writer, incarnation))
+            self._feed(Identified(writer.writer, epoch))
 
     def drain(self, worker: str, address: str = "", *, drained: bool = True) -> None:
-        """Takes a worker (at one address, or all) out of use: its tunnels take no new routes and go when empty."""
-        self.feed(DrainWorker(worker, address, drained))
+        """Stop (or resume) opening routes to a worker, at one address or at all. Open routes continue."""
+        self._feed(DrainWorker(worker, address, drained))
 
     def swap(self) -> None:
-        """Makes every tunnel anew, as one generation."""
-        self.feed(SwapGeneration())
+        """Replace every tunnel by starting a new generation."""
+        self._feed(SwapGeneration())
 
     def set_policy(self, policy: PoolPolicy) -> None:
-        """Other knobs from here on, for live tunnels too. Breaks no bound session."""
-        self._config = tunnel_config(policy, self._base)
+        """Apply new settings to the pool and its live tunnels without interrupting open routes."""
+        policy = _with_detected_cores(policy)
+        self._config = _tunnel_config(policy, self._base_config)
         self._registry.max_connections = policy.max_connections
         for writer in self._writers.values():
             writer.tunnel.reconfigure(self._config)
-        self.feed(SetPolicy(policy))
+        self._feed(SetPolicy(policy))
 
     @property
     def policy(self) -> PoolPolicy:
-        """The knobs in force."""
+        """The current settings."""
         return self._core.policy
 
     @property
     def readiness(self) -> Readiness:
-        """Whether traffic should come, and if not why."""
+        """Whether the pool should receive traffic, and the reason if not."""
         return self._core.readiness
 
     def status(self) -> PoolStatus:
-        """All of the telemetry."""
-        held, counters = self._registry.snapshot(), self._registry.counters
+        """Return a snapshot of the pool's state and counters."""
+        usage, counters = self._registry.snapshot(), self._registry.counters
         return PoolStatus(
-            self._core.snapshot(self._clock()),
-            held.routes,
-            held.bindings,
-            held.permits,
+            take_snapshot(self._core, self._clock()),
+            usage.routes,
+            usage.bindings,
+            usage.permits,
             self._held,
             dict(counters.routes_closed),
             {
@@ -245,70 +393,107 @@ class TunnelPool:
         )
 
     def writers(self) -> tuple[Writer, ...]:
-        """All published tunnels that have not ended."""
+        """Return all published tunnels that have not ended."""
         return tuple(self._writers.values())
 
-    async def wait_ready(self, within_s: float) -> bool:
-        """Waits until traffic may come; whether it may."""
+    async def wait_ready(self, timeout_s: float) -> bool:
+        """Wait until the pool is ready. Return False on timeout."""
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 while not self._core.readiness.ready:
-                    await self._news.wait()
+                    await self._state_changed.wait()
         except TimeoutError:
             return False
         return True
 
     async def shutdown(self, grace_s: float) -> bool:
-        """Stop admission, let routes end for that long, close every tunnel in order. Whether nothing is left."""
-        self.feed(BeginShutdown(grace_s))
+        """Refuse new routes, give open ones `grace_s` to finish and close all tunnels. Return False on timeout."""
+        self._feed(BeginShutdown(grace_s))
         try:
-            async with asyncio.timeout(grace_s + _GOODBYE_S):
+            async with asyncio.timeout(grace_s + _CLOSE_TIMEOUT_S):
                 await self._released.wait()
         except TimeoutError:
             return False
         return True
 
-    # --- what dials ask ---
+    # --- Dialing ---
 
-    def reservation(self, writer: WriterId) -> Reservation:
-        """See Dialler."""
-        return self._core.reservation(writer)
+    async def _run_writer(self, dial: Dial) -> None:
+        """Dial an endpoint, publish the tunnel and keep it running until it ends."""
+        published = False
+        try:
+            with self._core.replacements.reservation(dial.writer):
+                async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
+                    async with self._guard:
+                        published = self._publish(dial, tunnel)
+                    if not published:
+                        tunnel.close(CloseReason.RETIRED, "its generation or endpoint was removed during the dial")
+        except PoolBugError:
+            raise
+        except Exception as error:  # The caller's `connect` may raise anything.
+            if published:
+                _LOG.exception("tunnel to worker %s failed", dial.endpoint.worker)
+            else:
+                _LOG.debug("cannot reach worker %s: %r", dial.endpoint.worker, error)
+                self._feed(DialFailed(dial.writer))
 
-    def handlers(self) -> Handlers:
-        """Of every tunnel."""
-        return self._handlers
+    def _on_writer_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
+        # A task that is cancelled before its first step never runs, so it cannot report the cancellation itself.
+        del self._writer_tasks[writer]
+        if writer in self._core.refill.dials:
+            self._feed(DialAbandoned(writer))
 
-    def tunnel_config(self) -> TunnelConfig:
-        """Of a tunnel made now."""
-        return self._config
+    async def _probe(self, endpoint: Endpoint) -> None:
+        """Open a tunnel, close it again and report whether the endpoint answered."""
+        succeeded = False
+        try:
+            async with self._open_tunnel(endpoint, Handlers()) as tunnel:
+                succeeded = True
+                tunnel.close(CloseReason.DONE, "probe finished")
+        except Exception as error:
+            _LOG.debug("probe of worker %s failed: %r", endpoint.worker, error)
+        finally:
+            self._feed(ProbeEnded(endpoint.key, succeeded))
 
-    def connect_s(self) -> float:
-        """See PoolPolicy."""
-        return self._core.policy.connect_timeout_s
+    @asynccontextmanager
+    async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
+        """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
+        timeout_s = self.policy.connect_timeout_s
+        async with asyncio.timeout(timeout_s) as deadline, self._connect(endpoint) as carrier:
+            tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
+            running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
+            try:
+                await tunnel.ready(timeout_s)
+                deadline.reschedule(None)
+                yield tunnel
+                await running
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
 
-    def publish(self, dial: DialEffect, tunnel: Tunnel) -> bool:
-        """Under the guard: in one step with what it replaces. Nothing here may await."""
+    def _publish(self, dial: Dial, tunnel: Tunnel) -> bool:
+        """Offer a connected tunnel to the core and return whether it was accepted. The caller holds the guard."""
         assert self._guard.held
         if tunnel.closed is not None:
             raise TunnelClosedError(tunnel.closed)
         writer = Writer(dial.writer, tunnel, dial.endpoint, dial.generation)
         self._writers[dial.writer] = self._by_tunnel[tunnel.tunnel_id] = writer
-        ready = self._handle(Connected(dial.writer))
-        if dial.writer in ready.refused:
+        effects = self._handle(Connected(dial.writer))
+        if dial.writer in effects.refused:
             del self._writers[dial.writer], self._by_tunnel[tunnel.tunnel_id]
         elif self._hooks.on_writer_up is not None:
-            call_user(self._registry.counters, self._hooks.on_writer_up, writer)
-        self._obey(ready)
-        return dial.writer not in ready.refused
+            run_callback(self._registry.counters, self._hooks.on_writer_up, writer)
+        self._apply(effects)
+        return dial.writer not in effects.refused
 
-    def feed(self, event: PoolEvent) -> None:
-        """Lets the core handle an event and obeys it."""
+    # --- Driving the core ---
+
+    def _feed(self, event: PoolEvent) -> None:
+        """Pass an event to the core and apply the resulting effects."""
         if not self._crashed:
-            self._obey(self._handle(event))
+            self._apply(self._handle(event))
 
-    # --- the pool's own ---
-
-    def _handle(self, event: PoolEvent) -> Ready:
+    def _handle(self, event: PoolEvent) -> Effects:
         try:
             return self._core.handle(event, self._clock())
         except BaseException as error:
@@ -317,99 +502,102 @@ class TunnelPool:
                 self._hooks.crashed(error)
             raise
 
-    def _obey(self, ready: Ready) -> None:
+    def _apply(self, effects: Effects) -> None:
         hooks = self._hooks
-        for close in ready.closes:
+        for close in effects.closes:
             writer = self._writers.get(close.writer)
             if writer is not None:
-                reason = CloseReason.SHUTDOWN if self._core.stopping else CloseReason.RETIRED
-                writer.tunnel.close(reason, f"the pool retires it: {close.why.value}")
-        for cancelled in ready.cancels:
-            task = self._dials.get(cancelled)
+                reason = CloseReason.RETIRED if self._core.running else CloseReason.SHUTDOWN
+                writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
+        for cancelled in effects.cancels:
+            task = self._writer_tasks.get(cancelled)
             if task is not None and not task.cancelling():
                 task.cancel()
-        for dial in ready.dials:
-            task = spawn(self._dialler.hold(dial), name=f"writer {dial.writer}")
-            self._dials[dial.writer] = task
-            task.add_done_callback(lambda _task, writer=dial.writer: self._dials.pop(writer))  # type: ignore[misc]
-        for probed in ready.probes:
-            self._spawn(self._dialler.probe(probed), f"probe of {probed.worker}")
-        if ready.commit is not None and (self._committing is None or self._committing.done()):
-            self._committing = self._spawn(self._commit(ready.commit), "generation commit")
+        for dial in effects.dials:
+            task = spawn(self._run_writer(dial), name=f"writer {dial.writer}")
+            self._writer_tasks[dial.writer] = task
+            task.add_done_callback(partial(self._on_writer_task_done, dial.writer))
+        for endpoint in effects.probes:
+            self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
+        if effects.commit is not None and (self._commit_task is None or self._commit_task.done()):
+            self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
         counters = self._registry.counters
-        if hooks.on_warning is not None:
-            for warning in ready.warnings:
-                call_user(counters, hooks.on_warning, warning)
-        if ready.readiness is not None and hooks.on_readiness is not None:
-            call_user(counters, hooks.on_readiness, ready.readiness)
-        if ready.bindable or ready.readiness is not None:
-            self._news.set()
-            self._news = asyncio.Event()
-        if ready.released:
+        if hooks.on_notice is not None:
+            for notice in effects.notices:
+                run_callback(counters, hooks.on_notice, notice)
+        if effects.readiness is not None and hooks.on_readiness is not None:
+            run_callback(counters, hooks.on_readiness, effects.readiness)
+        if effects.retry_binds or effects.readiness is not None:
+            self._state_changed.set()
+            self._state_changed = asyncio.Event()
+        if effects.released:
             self._released.set()
-        if ready.wake_at is not None:
-            self._set_timer(ready.wake_at)
+        if effects.wake_at is not None:
+            self._set_timer(effects.wake_at)
 
     async def _commit(self, key: GenerationKey) -> None:
         async with self._guard:
-            self.feed(CommitGeneration(key))
+            self._feed(CommitGeneration(key))
+
+    # --- Binding and callbacks ---
 
     def _try_bind(self, target: Target, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
-        """Under the binding lock; nothing here may await."""
+        """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
         full: ChannelFullError | None = None
-        for record in self._core.candidates(target, self._work):
+        for record in self._core.candidates(target, self._load_of):
             writer = self._writers[record.writer]
             try:
-                route = writer.tunnel.open_locked(first_payload, self._watch(writer.writer, on_closed))
+                route = writer.tunnel.open_locked(first_payload, self._track_close(writer.writer, on_closed))
             except ChannelFullError as error:
                 full = error
                 continue
             except TunnelClosedError:
-                continue  # its end is on its way
-            self._core.taken(target, writer.writer)
-            self.feed(Bound(writer.writer))
+                continue  # The tunnel is closing, and the core has not been notified yet.
+            self._core.selector.record_choice(target, writer.writer)
+            self._feed(RouteBound(writer.writer))
             return route
         if full is not None:
             raise full
         return None
 
-    def _work(self, writer: WriterId) -> int:
+    def _load_of(self, writer: WriterId) -> int:
         tunnel = self._writers[writer].tunnel
         return tunnel.routes + tunnel.writer.waiting_items
 
-    def _watch(self, writer: WriterId, on_closed: OnClosed | None) -> OnClosed:
-        def closed_here(route: Route, closed: Closed) -> None:
-            self.feed(Unbound(writer))
+    def _track_close(self, writer: WriterId, on_closed: OnClosed | None) -> OnClosed:
+        def on_route_closed(route: Route, closed: Closed) -> None:
+            self._feed(RouteUnbound(writer))
             if on_closed is not None:
                 on_closed(route, closed)
 
-        return closed_here
+        return on_route_closed
 
     async def _hold(self, target: Target, wait_s: float) -> None:
-        news = self._news
+        state_changed = self._state_changed
         self._held += 1
         try:
-            self.feed(Wanted(target))
+            self._feed(BindHeld(target))
             async with asyncio.timeout(wait_s):
-                await news.wait()
+                await state_changed.wait()
         except TimeoutError:
             return
         finally:
             self._held -= 1
 
-    def _control(self, tunnel: Tunnel, payload: bytes) -> None:
+    def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
         if self._hooks.on_control is not None and tunnel.tunnel_id in self._by_tunnel:
             self._hooks.on_control(tunnel, payload)
 
-    def _lost(self, tunnel: Tunnel, closed: Closed) -> None:
+    def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
         writer = self._by_tunnel.pop(tunnel.tunnel_id, None)
         if writer is None:
-            return  # never published
+            return  # The tunnel was never published.
         del self._writers[writer.writer]
-        why, superseded = self._core.parting(writer.writer)
-        self.feed(Ended(writer.writer, _end_of(closed)))
+        record = self._core.inventory.get(writer.writer)
+        superseded = record is not None and record.superseded
+        self._feed(WriterEnded(writer.writer, _end_reason(closed)))
         if self._hooks.on_writer_lost is not None:
-            call_user(self._registry.counters, self._hooks.on_writer_lost, writer, Loss(closed, why, superseded))
+            run_callback(self._registry.counters, self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
 
     def _set_timer(self, wake_at: float) -> None:
         if self._timer is not None:
@@ -421,20 +609,44 @@ class TunnelPool:
         self._timer = None
         for writer in tuple(self._writers.values()):
             reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
-            if reasons != self._core.degraded(writer.writer):
-                self.feed(HealthChanged(writer.writer, reasons))
-        self.feed(Tick())
+            record = self._core.inventory.get(writer.writer)
+            if record is not None and reasons != record.degraded:
+                self._feed(HealthChanged(writer.writer, reasons))
+        self._feed(Tick())
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         task = spawn(work, name=name)
-        self._others.add(task)
-        task.add_done_callback(self._others.discard)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
         return task
 
 
-def _end_of(closed: Closed) -> End:
+def _end_reason(closed: Closed) -> EndReason:
     if not closed.by_peer:
-        return End.CLOSED if closed.reason in EXPECTED_ENDS else End.LOST
+        return EndReason.CLOSED if closed.reason in EXPECTED_ENDS else EndReason.LOST
     if closed.reason is CloseReason.IDLE:
-        return End.IDLE
-    return End.LEAVING if closed.reason in _LEAVING else End.LOST
+        return EndReason.IDLE
+    return EndReason.LEAVING if closed.reason in _LEAVING else EndReason.LOST
+
+
+def _tunnel_config(policy: PoolPolicy, base: TunnelConfig) -> TunnelConfig:
+    """Apply the policy's per-tunnel settings to `base`. High watermarks are three quarters of the limits."""
+    return replace(
+        base,
+        ping_interval_s=policy.keepalive_s,
+        ping_jitter_s=policy.keepalive_jitter_s,
+        route=ChannelLimits(
+            max_items=policy.route_items,
+            max_bytes=policy.route_bytes,
+            high_items=policy.route_items * 3 // 4,
+            high_bytes=policy.route_bytes * 3 // 4,
+            congested_s=policy.route_congested_s,
+        ),
+        health=replace(
+            base.health, ping_multiple=policy.degraded_ping_multiple, good_to_clear=policy.degraded_clear_pings
+        ),
+    )
+
+
+def _with_detected_cores(policy: PoolPolicy) -> PoolPolicy:
+    return policy if policy.cores else policy.updated(cores=len(os.sched_getaffinity(0)))

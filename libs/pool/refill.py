@@ -1,9 +1,10 @@
-"""Refill: the dials under way and what each endpoint's dials have come to. Closes the gap between floor and inventory.
+"""Refill: pace the dials that bring each worker endpoint up to its target number of writers (tunnels).
 
-An endpoint that fails is retried fast, then ever more slowly, then quarantined; one whose tunnels break young (flaps)
-is quarantined too. The only endpoint of a cell, and every endpoint of a cell that has nothing left, is in *outage mode*
-instead: short pauses, no quarantine. While an endpoint fails it is dialled once at a time, and other endpoints of its
-cell stand in (``floor.stand_in``). Never more than ``dials_per_cell`` dials are under way in one cell.
+A failing endpoint is first retried quickly, then with exponential backoff, and finally quarantined. It is also
+quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell (a
+model in a zone) cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
+
+This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -12,25 +13,36 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from .backoff import pause_s
-from .model import Cell, Chance, Endpoint, EndpointKey, PoolBugError, WriterId
+from libs.backoff import Backoff
+from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
 from .policy import PoolPolicy
 
 
+def redial_delay_s(policy: PoolPolicy, failures: int, outage: bool, rng: RandomSource) -> float:
+    """Return the delay before the next dial after `failures` consecutive failures (at least 1).
+
+    Full jitter keeps routers that lost the same worker from reconnecting simultaneously.
+    """
+    if failures <= policy.fast_retries:
+        return rng.uniform(0.0, policy.fast_retry_s)
+    ceiling = min(policy.reconnect_max_s, policy.outage_reconnect_max_s) if outage else policy.reconnect_max_s
+    backoff = Backoff(policy.reconnect_min_s, ceiling, jitter=1.0)
+    return backoff.delay_s(failures - policy.fast_retries, rng.uniform(0.0, 1.0))
+
+
 @dataclass(frozen=True, slots=True)
-class Attempt:
-    """A dial under way. ``generation``: the one its writer may publish into; ``replaces``: the writer it succeeds."""
+class Dial:
+    """A dial in flight. The new writer may join only `generation`; `replaces` is its predecessor, if any."""
 
     writer: WriterId
     endpoint: Endpoint
     generation: int
-    started: float
     replaces: WriterId | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
-    """A dial that should be made."""
+class DialRequest:
+    """A dial that the pool needs, before rate limits are applied."""
 
     endpoint: Endpoint
     generation: int
@@ -38,183 +50,217 @@ class Need:
 
 
 @dataclass(slots=True)
-class Record:
-    """What an endpoint's dials have come to."""
+class DialHistory:
+    """The recent failures of one endpoint."""
 
-    failures: int = 0  # in a row
-    flaps: int = 0  # in a row
+    failures: int = 0  # Consecutive failed dials.
+    flaps: int = 0  # Consecutive writers that broke shortly after connecting.
     last_flap: float = float("-inf")
-    next_at: float = float("-inf")
-    failed_at: float = float("-inf")  # the last failed dial or broken writer
+    next_at: float = float("-inf")  # The earliest time of the next dial.
+    failed_at: float = float("-inf")  # The time of the last failed dial or lost writer.
     quarantined_until: float | None = None
 
 
 @dataclass(slots=True)
 class RefillCounts:
-    """Monotonic."""
+    """Cumulative counts for telemetry."""
 
     dials: int = 0
     failures: int = 0
-    abandoned: int = 0
-    stale: int = 0  # connected, but for a generation or an endpoint that is no more
+    stale: int = 0  # Dials that connected after their generation or endpoint was removed.
     flaps: int = 0
     quarantines: int = 0
 
 
 class Refill:
-    """The owner of attempts and records."""
+    """Tracks the dials in flight and each endpoint's backoff and quarantine."""
 
     def __init__(self) -> None:
-        self.attempts: dict[WriterId, Attempt] = {}
+        self.dials: dict[WriterId, Dial] = {}
         self.counts = RefillCounts()
-        self._by_endpoint: dict[EndpointKey, dict[WriterId, Attempt]] = {}
-        self._records: dict[EndpointKey, Record] = {}
+        self._by_endpoint: dict[EndpointKey, dict[WriterId, Dial]] = {}
+        self._histories: dict[EndpointKey, DialHistory] = {}
         self._last_writer = 0
 
-    def begin(self, need: Need, now: float) -> Attempt:
-        """Give a number to a dial that is to be made."""
+    def begin(self, request: DialRequest) -> Dial:
+        """Assign a writer id to a request and record the dial as in flight."""
         self._last_writer += 1
-        attempt = Attempt(self._last_writer, need.endpoint, need.generation, now, need.replaces)
-        self.attempts[attempt.writer] = attempt
-        self._by_endpoint.setdefault(need.endpoint.key, {})[attempt.writer] = attempt
+        dial = Dial(self._last_writer, request.endpoint, request.generation, request.replaces)
+        self.dials[dial.writer] = dial
+        self._by_endpoint.setdefault(request.endpoint.key, {})[dial.writer] = dial
         self.counts.dials += 1
-        return attempt
+        return dial
 
-    def end(self, writer: WriterId) -> Attempt | None:
-        """The dial is over, whatever came of it; None if it was over already."""
-        attempt = self.attempts.pop(writer, None)
-        if attempt is not None:
-            siblings = self._by_endpoint[attempt.endpoint.key]
+    def end(self, writer: WriterId) -> Dial | None:
+        """Remove and return a finished dial, or return None if it is not in flight."""
+        dial = self.dials.pop(writer, None)
+        if dial is not None:
+            siblings = self._by_endpoint[dial.endpoint.key]
             del siblings[writer]
             if not siblings:
-                del self._by_endpoint[attempt.endpoint.key]
-        return attempt
+                del self._by_endpoint[dial.endpoint.key]
+        return dial
 
     def connected(self, key: EndpointKey) -> None:
-        """A dial of this endpoint succeeded."""
-        record = self._record(key)
-        record.failures, record.next_at, record.quarantined_until = 0, float("-inf"), None
+        """Clear the endpoint's backoff and quarantine after a successful dial."""
+        history = self._history(key)
+        history.failures, history.next_at, history.quarantined_until = 0, float("-inf"), None
 
-    def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, chance: Chance, now: float) -> bool:
-        """A dial of this endpoint did not; whether that put it in quarantine."""
+    def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float) -> bool:
+        """Record a failed dial. Return True if the endpoint is quarantined as a result."""
         self.counts.failures += 1
-        record = self._record(key)
-        record.failures += 1
-        record.failed_at = now
-        record.next_at = now + pause_s(policy, record.failures, outage, chance)
-        if outage or record.failures < policy.quarantine_failures:
+        history = self._history(key)
+        history.failures += 1
+        history.failed_at = now
+        history.next_at = now + redial_delay_s(policy, history.failures, outage, rng)
+        if outage or history.failures < policy.quarantine_failures:
             return False
-        return self._quarantine(record, policy, now)
+        return self._quarantine(history, policy, now)
 
-    def broke(
-        self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, chance: Chance, now: float
+    def writer_lost(
+        self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
     ) -> bool:
-        """A writer of this endpoint was lost, not closed; whether that put the endpoint in quarantine.
+        """Record a broken tunnel. Return True if the endpoint is quarantined as a result.
 
-        Writers that broke together are one flap: only one opened since the last flap can be another.
+        Tunnels that break together count as one flap, because only a tunnel opened after the last flap adds another.
         """
-        record = self._record(key)
-        record.failed_at = now
-        record.next_at = max(record.next_at, now + chance.uniform(0.0, policy.fast_retry_s))
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + rng.uniform(0.0, policy.fast_retry_s))
         if now - opened_at >= policy.flap_s:
-            record.flaps = 0
+            history.flaps = 0
             return False
-        if opened_at < record.last_flap:
+        if opened_at < history.last_flap:
             return False
         self.counts.flaps += 1
-        record.flaps += 1
-        record.last_flap = now
+        history.flaps += 1
+        history.last_flap = now
         if outage:
-            record.next_at = max(
-                record.next_at, now + pause_s(policy, policy.fast_retries + record.flaps, True, chance)
+            history.next_at = max(
+                history.next_at, now + redial_delay_s(policy, policy.fast_retries + history.flaps, True, rng)
             )
             return False
-        return record.flaps >= policy.flap_limit and self._quarantine(record, policy, now)
+        return history.flaps >= policy.flap_limit and self._quarantine(history, policy, now)
 
-    def left(self, key: EndpointKey, policy: PoolPolicy, now: float) -> None:
-        """Its worker said goodbye: it may answer for a moment still, and a tunnel made then would be lost at once."""
-        record = self._record(key)
-        record.failed_at = now
-        record.next_at = max(record.next_at, now + policy.reconnect_min_s)
+    def worker_left(self, key: EndpointKey, policy: PoolPolicy, now: float) -> None:
+        """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + policy.reconnect_min_s)
 
-    def renew(self, key: EndpointKey) -> None:
-        """A new process, a return to the map, a probe that succeeded: what was does not count any more."""
-        self._records.pop(key, None)
+    def reset(self, key: EndpointKey) -> None:
+        """Forget the endpoint's failures, for example after a worker restart or a successful probe."""
+        self._histories.pop(key, None)
 
     def quarantined(self, key: EndpointKey, now: float) -> bool:
-        """Whether the endpoint rests."""
-        record = self._records.get(key)
-        return record is not None and record.quarantined_until is not None and now < record.quarantined_until
+        """Return whether the endpoint is in quarantine."""
+        history = self._histories.get(key)
+        return history is not None and history.quarantined_until is not None and now < history.quarantined_until
 
     def failing(self, key: EndpointKey, policy: PoolPolicy, now: float) -> bool:
-        """Whether others should stand in for it."""
-        record = self._records.get(key)
-        return record is not None and (record.failures > policy.fast_retries or self.quarantined(key, now))
+        """Return whether the endpoint has used up its fast retries or is quarantined."""
+        history = self._histories.get(key)
+        return history is not None and (history.failures > policy.fast_retries or self.quarantined(key, now))
 
     def blocked_until(self, key: EndpointKey, outage: PoolPolicy | None = None) -> float:
-        """When it may be dialled next; ``outage``: the policy, if it is in outage mode by now."""
-        record = self._records.get(key)
-        if record is None:
+        """Return the earliest time of the next dial. Pass the policy as `outage` for an endpoint in outage mode."""
+        history = self._histories.get(key)
+        if history is None:
             return float("-inf")
         if outage is not None:
-            return min(record.next_at, record.failed_at + outage.outage_reconnect_max_s)
-        return max(record.next_at, record.quarantined_until or float("-inf"))
+            return min(history.next_at, history.failed_at + outage.outage_reconnect_max_s)
+        return max(history.next_at, history.quarantined_until or float("-inf"))
 
     def failures(self, key: EndpointKey) -> int:
-        """Dials in a row that failed."""
-        record = self._records.get(key)
-        return record.failures if record is not None else 0
+        """Return the endpoint's number of consecutive failed dials."""
+        history = self._histories.get(key)
+        return history.failures if history is not None else 0
 
-    def of_endpoint(self, key: EndpointKey) -> list[Attempt]:
-        """Dials of it under way."""
+    def of_endpoint(self, key: EndpointKey) -> list[Dial]:
+        """Return the endpoint's dials in flight."""
         return list(self._by_endpoint.get(key, {}).values())
 
     def allowed(
-        self, needs: Sequence[Need], policy: PoolPolicy, now: float, outage: Collection[EndpointKey] = ()
-    ) -> tuple[list[Need], float | None]:
-        """The needs that may be dialled now, in the order given, and when the next of the others may be.
+        self, requests: Sequence[DialRequest], policy: PoolPolicy, now: float, outage: Collection[EndpointKey] = ()
+    ) -> tuple[list[DialRequest], float | None]:
+        """Apply backoff and concurrency limits to dial requests.
 
-        ``outage``: endpoints that are in outage mode, whatever they were when they failed last.
-        What waits only for one of the dials under way to end needs no time: its end is an event.
+        A cell has at most `dials_per_cell` dials in flight, and an endpoint whose last dial failed has at most one.
+        `outage` lists the endpoints that are currently in outage mode.
+
+        Returns:
+            The requests that may start now, in order, and the time when the next backoff ends, if there is one.
         """
-        busy: Counter[Cell] = Counter(cell for a in self.attempts.values() for cell in a.endpoint.cells)
-        under_way: Counter[EndpointKey] = Counter(attempt.endpoint.key for attempt in self.attempts.values())
-        chosen: list[Need] = []
+        per_cell: Counter[Cell] = Counter(cell for dial in self.dials.values() for cell in dial.endpoint.cells)
+        in_flight: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
+        chosen: list[DialRequest] = []
         wake_at: float | None = None
-        for need in needs:
-            key, cells = need.endpoint.key, need.endpoint.cells
+        for request in requests:
+            key, cells = request.endpoint.key, request.endpoint.cells
             until = self.blocked_until(key, policy if key in outage else None)
             if now < until:
                 wake_at = until if wake_at is None else min(wake_at, until)
                 continue
-            if any(busy[cell] >= policy.dials_per_cell for cell in cells):
+            if any(per_cell[cell] >= policy.dials_per_cell for cell in cells):
                 continue
-            if under_way[key] and self.failures(key):
+            if in_flight[key] and self.failures(key):
                 continue
-            busy.update(cells)
-            under_way[key] += 1
-            chosen.append(need)
+            per_cell.update(cells)
+            in_flight[key] += 1
+            chosen.append(request)
         return chosen, wake_at
 
-    def forget(self, keys: Iterable[EndpointKey]) -> None:
-        """Endpoints that are gone for good."""
-        for key in keys:
-            self._records.pop(key, None)
-
     def check(self) -> None:
-        """Raises PoolBugError."""
-        for writer, attempt in self.attempts.items():
-            if writer != attempt.writer or writer > self._last_writer:
-                raise PoolBugError(f"dial {attempt.writer} is listed as {writer} of {self._last_writer}")
-        listed = {writer for attempts in self._by_endpoint.values() for writer in attempts}
-        if listed != set(self.attempts):
-            raise PoolBugError(f"dials {sorted(self.attempts)} are under way, {sorted(listed)} listed by endpoint")
+        """Raise PoolBugError if the dials and their index disagree."""
+        for writer, dial in self.dials.items():
+            if writer != dial.writer or writer > self._last_writer:
+                raise PoolBugError(f"dial {dial.writer} is stored under id {writer} (last id: {self._last_writer})")
+        listed = {writer for dials in self._by_endpoint.values() for writer in dials}
+        if listed != set(self.dials):
+            raise PoolBugError(f"dials {sorted(self.dials)} are in flight, but the index has {sorted(listed)}")
 
-    def _record(self, key: EndpointKey) -> Record:
-        return self._records.setdefault(key, Record())
+    def _history(self, key: EndpointKey) -> DialHistory:
+        return self._histories.setdefault(key, DialHistory())
 
-    def _quarantine(self, record: Record, policy: PoolPolicy, now: float) -> bool:
-        record.quarantined_until = now + policy.quarantine_s
-        record.flaps = 0
+    def _quarantine(self, history: DialHistory, policy: PoolPolicy, now: float) -> bool:
+        history.quarantined_until = now + policy.quarantine_s
+        history.flaps = 0
         self.counts.quarantines += 1
         return True
+
+
+class Probes:
+    """Schedules test connections to endpoints that are quarantined or have a target of zero writers.
+
+    A successful probe ends a quarantine. A failed probe has no effect, so probing never prolongs an outage.
+    """
+
+    def __init__(self) -> None:
+        self.in_flight: set[EndpointKey] = set()
+        self.completed = 0
+        self._last_probe_at: dict[EndpointKey, float] = {}
+
+    def due(self, policy: PoolPolicy, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
+        """Return the unused endpoints to probe now, and mark their probes as in flight.
+
+        The first probe is due one interval after an endpoint becomes unused.
+        """
+        unused = list(unused)
+        for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
+            del self._last_probe_at[key]
+        if not policy.probes:
+            return []
+        due = []
+        for key in unused:
+            since = self._last_probe_at.setdefault(key, now)
+            if now - since >= policy.probe_interval_s and key not in self.in_flight:
+                self._last_probe_at[key] = now
+                self.in_flight.add(key)
+                due.append(key)
+        return due
+
+    def ended(self, key: EndpointKey) -> None:
+        """Record that a probe has finished."""
+        if key in self.in_flight:
+            self.in_flight.discard(key)
+            self.completed += 1

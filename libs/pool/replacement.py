@@ -1,23 +1,29 @@
-"""Replacement: one writer's successor is prepared while it goes on serving. ``Open -> Preparing -> Retiring``.
+"""Replace a single writer (a pooled tunnel) without a gap in service.
 
-A life of its own beside the contour. Preparing keeps a second preparation out and nothing else: the victim takes binds.
-The commit, under the binding lock, moves the victim to Retiring before the successor is registered, so at no moment
-do both count and at no moment does neither. A reservation that is dropped before restores Open.
+`Rotation` chooses the writer to replace, called the *victim*. `Replacements` tracks it through three phases:
+
+    Open       The writer is not being replaced.
+    Preparing  Its successor is being dialed. It still accepts routes but cannot be reserved a second time.
+    Retiring   Its successor is connected, and it drains.
+
+The victim retires in the same synchronous step that publishes the successor, so a new route always finds exactly one of
+the two. If the dial fails or is cancelled, the victim returns to Open.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from types import TracebackType
-from typing import Self
 
-from .model import PoolBugError, WriterId
+from .inventory import WriterRecord
+from .model import EndpointKey, PoolBugError, WriterId
+from .policy import PoolPolicy
 
 
-class Phase(Enum):
-    """Of a writer's replacement; Open is not stored."""
+class ReplacementPhase(Enum):
+    """The progress of a writer's replacement."""
 
     OPEN = "open"
     PREPARING = "preparing"
@@ -26,7 +32,7 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class ReplacementCounts:
-    """Monotonic."""
+    """Cumulative counts of replacements that were started, completed and rolled back."""
 
     prepared: int = 0
     committed: int = 0
@@ -34,73 +40,113 @@ class ReplacementCounts:
 
 
 class Replacements:
-    """The owner of every writer's phase."""
+    """Tracks the replacement phase of every writer."""
 
     def __init__(self) -> None:
         self.counts = ReplacementCounts()
-        self._phases: dict[WriterId, Phase] = {}
-        self._successors: dict[WriterId, WriterId] = {}  # successor -> victim, while preparing
+        self._phases: dict[WriterId, ReplacementPhase] = {}
+        self._successors: dict[WriterId, WriterId] = {}  # Maps each successor being dialed to its victim.
 
-    def phase(self, victim: WriterId) -> Phase:
-        """Where it is."""
-        return self._phases.get(victim, Phase.OPEN)
+    def phase(self, victim: WriterId) -> ReplacementPhase:
+        """Return the writer's phase."""
+        return self._phases.get(victim, ReplacementPhase.OPEN)
 
-    def phases(self) -> Mapping[WriterId, Phase]:
-        """Of all that are not Open."""
+    def phases(self) -> Mapping[WriterId, ReplacementPhase]:
+        """Return the phases of all writers that are not Open."""
         return self._phases
 
     def reserve(self, victim: WriterId, successor: WriterId) -> None:
-        """Open -> Preparing. Raises PoolBugError if it is being replaced already."""
-        if self.phase(victim) is not Phase.OPEN:
+        """Move the victim from Open to Preparing. Raises PoolBugError if it is already being replaced."""
+        if self.phase(victim) is not ReplacementPhase.OPEN:
             raise PoolBugError(f"writer {victim} is {self.phase(victim).value} and cannot be reserved again")
-        self._phases[victim] = Phase.PREPARING
+        self._phases[victim] = ReplacementPhase.PREPARING
         self._successors[successor] = victim
         self.counts.prepared += 1
 
     def commit(self, successor: WriterId) -> WriterId | None:
-        """Preparing -> Retiring; the victim, or None if the reservation is no more (its victim is gone)."""
+        """Move the successor's victim to Retiring and return it, or return None if there is no reservation."""
         victim = self._successors.pop(successor, None)
         if victim is None:
             return None
-        self._phases[victim] = Phase.RETIRING
+        self._phases[victim] = ReplacementPhase.RETIRING
         self.counts.committed += 1
         return victim
 
     def release(self, successor: WriterId) -> None:
-        """Preparing -> Open; nothing once committed or released."""
+        """Return the successor's victim to Open. Does nothing after a commit or an earlier release."""
         victim = self._successors.pop(successor, None)
         if victim is not None:
             del self._phases[victim]
             self.counts.restored += 1
 
-    def gone(self, writer: WriterId) -> None:
-        """The writer has left the inventory; a preparation of its successor is no more."""
-        if self._phases.pop(writer, None) is Phase.PREPARING:
-            for successor in [s for s, victim in self._successors.items() if victim == writer]:
+    @contextmanager
+    def reservation(self, successor: WriterId) -> Iterator[None]:
+        """Release the successor's reservation when the block exits without a commit, including by cancellation."""
+        try:
+            yield
+        finally:
+            self.release(successor)
+
+    def writer_removed(self, writer: WriterId) -> None:
+        """Forget a writer that left the inventory, including any reservation on it."""
+        if self._phases.pop(writer, None) is ReplacementPhase.PREPARING:
+            for successor in [candidate for candidate, victim in self._successors.items() if victim == writer]:
                 del self._successors[successor]
 
     def __iter__(self) -> Iterator[tuple[WriterId, WriterId]]:
-        """(successor, victim) of each preparation."""
+        """Iterate over the (successor, victim) pairs that are in preparation."""
         return iter(tuple(self._successors.items()))
 
     def check(self) -> None:
-        """Raises PoolBugError."""
-        preparing = sorted(victim for victim, phase in self._phases.items() if phase is Phase.PREPARING)
+        """Raise PoolBugError if the phases and the reservations disagree."""
+        preparing = sorted(victim for victim, phase in self._phases.items() if phase is ReplacementPhase.PREPARING)
         if preparing != sorted(self._successors.values()):
-            raise PoolBugError(f"preparing {preparing}, reserved {sorted(self._successors.values())}")
+            raise PoolBugError(f"writers {preparing} are Preparing, but the reservations are {self._successors}")
 
 
-class Reservation:
-    """What a dial that replaces a writer holds: leaving the block without a commit restores the victim."""
+class Rotation:
+    """Chooses working writers for replacement. Both of its rules are off by default."""
 
-    def __init__(self, replacements: Replacements, successor: WriterId) -> None:
-        self._replacements = replacements
-        self._successor = successor
+    def __init__(self) -> None:
+        self._last_rotated_at: dict[EndpointKey, float] = {}
 
-    def __enter__(self) -> Self:
-        return self
+    def choose_victim(
+        self, policy: PoolPolicy, key: EndpointKey, candidates: Sequence[WriterRecord], sole: bool, now: float
+    ) -> WriterRecord | None:
+        """Return the endpoint's writer to replace now, if any.
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._replacements.release(self._successor)
+        A writer that has been degraded for `replace_degraded_s` comes first. Otherwise, an endpoint with spare (shadow)
+        writers replaces its oldest idle writer every `shadow_rotation_s`.
+
+        Args:
+            policy: The current policy.
+            key: The endpoint.
+            candidates: The endpoint's Active writers in phase Open.
+            sole: Whether it is the only endpoint of a cell. Only such endpoints have spares.
+            now: The current time, in monotonic seconds.
+        """
+        if policy.replace_degraded_s:
+            degraded = [
+                record
+                for record in candidates
+                if record.degraded_since is not None and now - record.degraded_since >= policy.replace_degraded_s
+            ]
+            if degraded:
+                return min(degraded, key=lambda record: (record.degraded_since, record.writer))
+        if not sole or not policy.shadow_writers or not policy.shadow_rotation_s:
+            self._last_rotated_at.pop(key, None)
+            return None
+        if now - self._last_rotated_at.setdefault(key, now) < policy.shadow_rotation_s:
+            return None
+        idle = [record for record in candidates if not record.bound]
+        return min(idle, key=lambda record: (record.opened_at, record.writer)) if len(candidates) > 1 and idle else None
+
+    def record_started(self, key: EndpointKey, now: float) -> None:
+        """Restart the endpoint's rotation interval because a replacement has started."""
+        if key in self._last_rotated_at:
+            self._last_rotated_at[key] = now
+
+    def forget(self, keys: Collection[EndpointKey]) -> None:
+        """Drop the state of endpoints that were removed."""
+        for key in keys:
+            self._last_rotated_at.pop(key, None)

@@ -1,4 +1,8 @@
-"""What the pool tells about itself: one typed snapshot, for metrics, for operators, for tests."""
+"""An immutable snapshot of the tunnel pool's state, used by metrics, the GetPool RPC and tests.
+
+A *writer* is one pooled tunnel, its *contour* is Warm, Active or Draining, and a *cell* is one model in one zone.
+Fields that end in `_s` are durations in seconds.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +10,18 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from . import swaps
-from .books import Books
-from .contours import Contour, Move
-from .floor import Reason
-from .generation import Obstacle
-from .inventory import WriterRecord
-from .model import Cell, EndpointKey, Family, Group, WriterId
+from .core import PoolCore
+from .floor import FloorReason
+from .generation import CommitObstacle
+from .inventory import Contour, Transition, WriterRecord
+from .model import Cell, CellFamily, EndpointKey, Family, WriterId
 from .readiness import Readiness
-from .replacement import Phase
+from .replacement import ReplacementPhase
 
 
 @dataclass(frozen=True, slots=True)
 class WriterView:
-    """One writer."""
+    """The state of one writer. `inventory.WriterRecord` describes the fields."""
 
     writer: WriterId
     worker: str
@@ -28,37 +30,37 @@ class WriterView:
     cells: tuple[Cell, ...]
     contour: Contour
     generation: int
-    incarnation: int
+    epoch: int
     age_s: float
     contour_age_s: float
-    bound: int
+    bound: int  # Open routes.
     idle_s: float | None
     degraded: tuple[str, ...]
-    replacement: Phase
+    replacement: ReplacementPhase
     fallback: bool
-    closing: Move | None
+    closing: Transition | None
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointView:
-    """One endpoint in effect."""
+    """The state of one tracked worker endpoint."""
 
     key: EndpointKey
     cells: tuple[Cell, ...]
     listed: bool
-    vanished_s: float | None  # since it left the map
+    vanished_s: float | None  # Time since the endpoint left the map; None while it is listed.
     drained: bool
-    floor: int
-    reason: Reason
+    floor: int  # The target number of writers.
+    reason: FloorReason
     active: int
-    dialling: int
+    dialing: int
     failures: int
     quarantined: bool
 
 
 @dataclass(frozen=True, slots=True)
 class MapView:
-    """Map currency: what was read, what was taken, what is committed."""
+    """The versions of the endpoint map that were last accepted (`hash`, `revision`), committed and read."""
 
     hash: str
     revision: int
@@ -67,29 +69,29 @@ class MapView:
     committed_revision: int
     revision_read: int
     read_age_s: float | None
-    empty_refused_s: float | None  # since when an empty map is being refused
+    empty_refused_s: float | None  # How long an empty map has been refused; None if none is.
 
 
 @dataclass(frozen=True, slots=True)
 class PendingView:
-    """The generation in warmup."""
+    """The progress of the generation of writers that is waiting to be committed."""
 
     generation: int
-    fresh: bool
+    replace_all: bool
     triggers: tuple[str, ...]
     age_s: float
-    wanted_s: float  # since a generation has been wanted without one being committed
+    waiting_s: float  # Time since the request, including expired and superseded attempts.
     writers: int
-    deficit: int
+    deficit: int  # Writers still needed to reach every endpoint's floor.
     ratio: float
-    missing_groups: tuple[Group, ...]
+    missing_groups: tuple[CellFamily, ...]
     missing_endpoints: tuple[EndpointKey, ...]
-    obstacle: Obstacle
+    obstacle: CommitObstacle
 
 
 @dataclass(frozen=True, slots=True)
 class PoolSnapshot:
-    """All of it, at one moment. Counters are monotonic."""
+    """The whole pool at one moment. Event counts are cumulative since the pool was created."""
 
     readiness: Readiness
     stage: str
@@ -97,18 +99,18 @@ class PoolSnapshot:
     map: MapView
     pending: PendingView | None
     next_reinit_s: float | None
-    left_missing: tuple[Group, ...]  # cell-families that the last commit left to stale writers, still uncovered
-    missing_groups: tuple[Group, ...]  # cell-families of endpoints in effect without a serving writer
+    missing_at_commit: tuple[CellFamily, ...]  # Groups that the last commit left uncovered and that still are.
+    missing_groups: tuple[CellFamily, ...]  # Groups without a writer that accepts routes.
     writers: tuple[WriterView, ...]
     endpoints: tuple[EndpointView, ...]
     by_contour: Mapping[Contour, int]
-    by_cell: Mapping[Cell, int]  # serving writers
+    by_cell: Mapping[Cell, int]  # Counts only writers that accept routes, as does `by_family`.
     by_family: Mapping[Family, int]
-    orphan_warm: int  # Warm writers of no current generation
-    preparing: int
-    retiring: int
-    bound: int
-    idle: int  # Active writers without routes
+    orphan_warm: int  # Warm writers that belong to neither the active nor the pending generation.
+    preparing: int  # Writers whose replacement is being dialed.
+    retiring: int  # Writers that drain because they were replaced.
+    bound: int  # Open routes.
+    idle: int  # Active writers without routes.
     degraded: Mapping[str, int]
     dials: int
     dial_failures: int
@@ -119,43 +121,42 @@ class PoolSnapshot:
     probes: int
     connects: int
     reconnects: int
-    removals: Mapping[Move, int]
-    churn_per_writer_hour: float  # reconnects and removals
+    removals: Mapping[Transition, int]
+    churn_per_writer_hour: float  # Reconnects plus removals per hour of writer lifetime.
     floor_switches: int
     commits: Mapping[str, int]
-    commits_refused: Mapping[Obstacle, int]
+    commits_refused: Mapping[CommitObstacle, int]
     pendings_expired: int
     pendings_superseded: int
 
 
-def snapshot(books: Books, now: float) -> PoolSnapshot:
-    """Of the books as they are."""
-    inventory, generations, refill = books.inventory, books.generations, books.refill
-    writers = tuple(_writer(books, record, now) for record in inventory)
-    serving = books.cover()
-    pending = generations.pending
-    current = {generations.active, *([pending.key.generation] if pending else [])}
-    phases = Counter(books.replacements.phases().values())
+def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
+    """Copy the core's current state. `now` is in the core's monotonic seconds."""
+    inventory, generations, refill = core.inventory, core.generations, core.refill
+    writers = tuple(_writer_view(core, record, now) for record in inventory)
+    serving = core.coverage()
+    current = generations.current
+    phases = Counter(core.replacements.phases().values())
     churn = inventory.churn
-    lived = churn.writer_seconds + sum(view.age_s for view in writers)
-    groups = {group for endpoint in books.roster.dialable() for group in endpoint.groups}
+    writer_seconds = churn.writer_seconds + sum(view.age_s for view in writers)
+    groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
     return PoolSnapshot(
-        readiness=books.gate.now,
-        stage=books.shutdown.stage.value,
+        readiness=core.readiness,
+        stage=core.shutdown.stage.value,
         generation=generations.active,
-        map=_map(books, now),
-        pending=_pending(books, now),
+        map=_map_view(core, now),
+        pending=_pending_view(core, now),
         next_reinit_s=None if generations.reinit_at is None else generations.reinit_at - now,
-        left_missing=tuple(sorted(generations.left_missing)),
+        missing_at_commit=tuple(sorted(generations.missing_at_commit)),
         missing_groups=tuple(sorted(group for group in groups if not serving.groups[group])),
         writers=writers,
-        endpoints=_endpoints(books, now),
+        endpoints=_endpoint_views(core, now),
         by_contour=Counter(view.contour for view in writers),
         by_cell=+serving.cells,
         by_family=Counter(record.endpoint.family for record in inventory if record.serving),
         orphan_warm=sum(r.contour is Contour.WARM and r.generation not in current for r in inventory),
-        preparing=phases[Phase.PREPARING],
-        retiring=phases[Phase.RETIRING],
+        preparing=phases[ReplacementPhase.PREPARING],
+        retiring=phases[ReplacementPhase.RETIRING],
         bound=inventory.bound(),
         idle=sum(record.active and not record.bound for record in inventory),
         degraded=Counter(reason for record in inventory for reason in record.degraded),
@@ -164,13 +165,15 @@ def snapshot(books: Books, now: float) -> PoolSnapshot:
         dials_stale=refill.counts.stale,
         flaps=refill.counts.flaps,
         quarantines=refill.counts.quarantines,
-        quarantined=sum(refill.quarantined(entry.endpoint.key, now) for entry in books.roster),
-        probes=books.probes.done,
+        quarantined=sum(refill.quarantined(entry.endpoint.key, now) for entry in core.endpoints),
+        probes=core.probes.completed,
         connects=churn.connects,
         reconnects=churn.reconnects,
         removals=dict(churn.removals),
-        churn_per_writer_hour=3600 * (churn.reconnects + sum(churn.removals.values())) / lived if lived else 0.0,
-        floor_switches=books.floors.switches,
+        churn_per_writer_hour=3600 * (churn.reconnects + sum(churn.removals.values())) / writer_seconds
+        if writer_seconds
+        else 0.0,
+        floor_switches=core.floors.switches,
         commits={trigger.value: count for trigger, count in generations.commits.items()},
         commits_refused=dict(generations.refused),
         pendings_expired=generations.expired,
@@ -178,7 +181,7 @@ def snapshot(books: Books, now: float) -> PoolSnapshot:
     )
 
 
-def _writer(books: Books, record: WriterRecord, now: float) -> WriterView:
+def _writer_view(core: PoolCore, record: WriterRecord, now: float) -> WriterView:
     return WriterView(
         record.writer,
         record.key.worker,
@@ -187,23 +190,23 @@ def _writer(books: Books, record: WriterRecord, now: float) -> WriterView:
         record.endpoint.cells,
         record.contour,
         record.generation,
-        record.incarnation,
+        record.epoch,
         now - record.opened_at,
         now - record.since,
         record.bound,
         None if record.idle_since is None else now - record.idle_since,
         tuple(sorted(record.degraded)),
-        books.replacements.phase(record.writer),
+        core.replacements.phase(record.writer),
         record.fallback,
         record.closing,
     )
 
 
-def _endpoints(books: Books, now: float) -> tuple[EndpointView, ...]:
+def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
     views = []
-    for entry in books.roster:
+    for entry in core.endpoints:
         key = entry.endpoint.key
-        target = books.targets.get(key)
+        target = core.targets.get(key)
         views.append(
             EndpointView(
                 key,
@@ -212,51 +215,51 @@ def _endpoints(books: Books, now: float) -> tuple[EndpointView, ...]:
                 None if entry.vanished_at is None else now - entry.vanished_at,
                 entry.drained,
                 target.count if target else 0,
-                target.reason if target else Reason.STATIC,
-                sum(record.active for record in books.inventory.of_endpoint(key)),
-                len(books.refill.of_endpoint(key)),
-                books.refill.failures(key),
-                books.refill.quarantined(key, now),
+                target.reason if target else FloorReason.STATIC,
+                sum(record.active for record in core.inventory.of_endpoint(key)),
+                len(core.refill.of_endpoint(key)),
+                core.refill.failures(key),
+                core.refill.quarantined(key, now),
             )
         )
     return tuple(views)
 
 
-def _map(books: Books, now: float) -> MapView:
-    desired, committed = books.desired, books.generations.committed
-    taken = desired.taken
+def _map_view(core: PoolCore, now: float) -> MapView:
+    debouncer, committed = core.debouncer, core.generations.committed
+    accepted = debouncer.accepted
     return MapView(
-        taken.hash if taken else "",
-        taken.revision if taken else 0,
-        now - desired.taken_at if taken else 0.0,
+        accepted.hash if accepted else "",
+        accepted.revision if accepted else 0,
+        now - debouncer.accepted_at if accepted else 0.0,
         committed.hash if committed else "",
         committed.revision if committed else 0,
-        desired.revision_read,
-        None if desired.read_at is None else now - desired.read_at,
-        None if desired.empty_since is None else now - desired.empty_since,
+        debouncer.revision_read,
+        None if debouncer.read_at is None else now - debouncer.read_at,
+        None if debouncer.empty_since is None else now - debouncer.empty_since,
     )
 
 
-def _pending(books: Books, now: float) -> PendingView | None:
-    pending, found = books.generations.pending, swaps.assessment(books)
-    if pending is None or found is None:
+def _pending_view(core: PoolCore, now: float) -> PendingView | None:
+    pending, assessment = core.generations.pending, core.assess_pending()
+    if pending is None or assessment is None:
         return None
     number = pending.key.generation
-    own = [record for record in books.inventory if record.generation == number and record.live]
+    members = [record for record in core.inventory if record.generation == number and record.live]
     deficit = 0
     for key in pending.map.by_key:
-        target = books.targets.get(key)
-        deficit += max(0, (target.count if target else 0) - found.fresh.endpoints[key])
+        target = core.targets.get(key)
+        deficit += max(0, (target.count if target else 0) - assessment.fresh.endpoints[key])
     return PendingView(
         number,
-        pending.fresh,
+        pending.replace_all,
         tuple(sorted(trigger.value for trigger in pending.triggers)),
         now - pending.created_at,
-        now - pending.wanted_since,
-        len(own),
+        now - pending.requested_at,
+        len(members),
         deficit,
-        found.ratio,
-        tuple(sorted(found.missing_groups)),
-        tuple(sorted(found.missing_endpoints)),
-        found.obstacle,
+        assessment.ratio,
+        tuple(sorted(assessment.missing_groups)),
+        tuple(sorted(assessment.missing_endpoints)),
+        assessment.obstacle,
     )

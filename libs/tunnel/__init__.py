@@ -1,7 +1,16 @@
-"""Tunnels: few long-lived streams that carry many short-lived exchanges; used on both hops, at both ends.
+"""Tunnels multiplex many short-lived requests over one long-lived stream.
 
-A ``Tunnel`` runs on a ``Carrier`` (a gRPC Attach stream), opens or accepts ``Route``s, and registers them in the
-process's ``Registry``. Payloads are opaque; what is particular to the user comes in through ``Handlers``.
+They connect ingress to router and router to worker, and both ends use the same classes. A `Tunnel` runs on a `Carrier`
+(a gRPC Attach stream) and carries one `Route` per request. Payloads are opaque bytes. A slow consumer never blocks the
+tunnel: its payloads are merged, and eventually only its route is dropped.
+
+- `tunnel`, `route`, `registry`: the public objects. The registry tracks the routes of many tunnels.
+- `writer`, `reader`: the sending and the receiving task of a tunnel.
+- `frames`, `sequence`: the wire format, sequence numbers and the send window.
+- `channel`: the bounded, merging buffer of a route.
+- `health`: detects slow and lost peers from pings.
+- `carrier`, `grpc_carrier`: the transport interface and its gRPC implementation.
+- `config`, `counters`, `errors`: limits, statistics and error types.
 """
 
 from .carrier import Carrier

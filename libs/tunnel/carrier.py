@@ -1,35 +1,36 @@
-"""What a tunnel runs on: any ordered bidirectional stream of byte strings."""
+"""The transport interface of a tunnel: an ordered, bidirectional stream of byte strings."""
 
 from typing import ClassVar, Protocol
 
 
 class Carrier(Protocol):
-    """One live stream. ``read`` is awaited by the reader task alone, ``write`` and ``finish`` by the writer's alone."""
+    """One open stream. Only one task reads from it at a time, and only one task writes to it."""
 
-    # Whether ``cancel`` could overtake what was written: then the peer's end of stream is awaited first.
-    cancel_overtakes: ClassVar[bool]
+    # True if `cancel` can discard data that was already written. The tunnel then waits for the peer to end the stream
+    # before it cancels.
+    cancel_discards_writes: ClassVar[bool]
 
     @property
     def peer(self) -> str:
-        """The other end's address, for people."""
+        """The peer's address, for logs."""
         ...
 
     async def read(self) -> bytes | None:
-        """The next message, or None once the peer has ended its direction in order. Raises CarrierLostError."""
+        """Return the next message, or None at the end of the stream. Raises CarrierLostError if the stream broke."""
         ...
 
     async def write(self, data: bytes) -> None:
-        """Hand one message to the transport, waiting for its flow control. Raises CarrierLostError."""
+        """Send one message, waiting for flow control. Raises CarrierLostError if the stream broke."""
         ...
 
     async def finish(self) -> None:
-        """End this direction in order, where the transport can. Raises CarrierLostError."""
+        """Half-close the sending direction, if the transport supports it. May raise CarrierLostError."""
         ...
 
     def cancel(self) -> None:
-        """Give the stream up at once; idempotent, never blocks."""
+        """Abort the stream without blocking. Idempotent."""
         ...
 
     def lost(self) -> bool:
-        """Whether the transport reports the peer gone (a cancelled server handler asks)."""
+        """Return whether the peer disconnected. The tunnel uses this to tell why its task was cancelled."""
         ...

@@ -1,12 +1,10 @@
-"""A bounded first-in first-out channel of payloads that merges under pressure. No tasks, no clock: time is a
-parameter.
+"""The bounded FIFO buffer of one tunnel route, which merges payloads when its consumer falls behind.
 
-Below the high watermark a put is an append. From the watermark on the channel is congested: neighbouring payloads are
-merged pairwise (one pass halves the queue, so merging stays cheap however long pressure lasts), then the new one is
-merged into the last or appended. Order and content are kept: only neighbours are ever merged. Congestion ends when
-the *consumer* has brought the channel below half of both marks; merging alone does not end it, else a consumer that
-has stopped would never be found out. What fits no more, or comes after the time limit, is refused and the owner drops
-the whole route: never one payload of it.
+Below the high watermark, `put` appends. Above it, the channel is *congested* and merges adjacent payloads (for example,
+two token deltas into one), which preserves order and content. Congestion ends only when the consumer brings the channel
+down to half the watermark. If merging could end it, a stalled consumer would never be detected.
+
+When `put` refuses a payload, the caller must drop the whole route, so that a stream never has a gap.
 """
 
 import enum
@@ -15,32 +13,32 @@ from collections.abc import Callable
 
 from .config import ChannelLimits
 
-# May two neighbouring payloads become one? The merged payload, or None.
+# Combines two adjacent payloads into one, or returns None if they cannot be combined.
 Merge = Callable[[bytes, bytes], bytes | None]
 
 
 def never_merge(_first: bytes, _second: bytes) -> bytes | None:
-    """For payloads that must stay apart."""
+    """Keep all payloads separate."""
     return None
 
 
-class Put(enum.Enum):
-    """What became of a payload."""
+class PutResult(enum.Enum):
+    """The outcome of `Channel.put`."""
 
     STORED = enum.auto()
     MERGED = enum.auto()
-    # No room, even after merging.
+    # The payload was refused because there is no room, even after merging.
     OVERFLOW = enum.auto()
-    # Congested for longer than the limit.
+    # The payload was refused because the channel has been congested for too long.
     EXPIRED = enum.auto()
 
 
-# A member looked up by name costs as much as the rest of a put.
-_STORED = Put.STORED
+# Enum member lookup is slow enough to matter once per payload.
+_STORED = PutResult.STORED
 
 
 class Channel:
-    """See the module. ``size`` is the sum of the waiting payloads' bytes."""
+    """A bounded queue of payloads. `size` is their total bytes, and times are the caller's monotonic seconds."""
 
     __slots__ = ("_compacted", "_limits", "_max_payload", "_merge", "_queue", "congested_since", "merged", "size")
 
@@ -49,18 +47,18 @@ class Channel:
         self._merge = merge
         self._max_payload = max_payload
         self._queue: deque[bytes] = deque()
-        # A pass over the queue found nothing to merge, and nothing was taken since.
+        # True if the last pass merged nothing and nothing was consumed since, so another pass is skipped.
         self._compacted = False
         self.size = 0
         self.congested_since: float | None = None
-        # Payloads absorbed into a neighbour so far.
+        # The number of payloads that were merged into a neighbour.
         self.merged = 0
 
     def __len__(self) -> int:
         return len(self._queue)
 
-    def put(self, payload: bytes, now: float) -> Put:
-        """Store ``payload`` behind what waits."""
+    def put(self, payload: bytes, now: float) -> PutResult:
+        """Append or merge a payload without blocking."""
         limits = self._limits
         size = self.size + len(payload)
         if self.congested_since is None and len(self._queue) < limits.high_items and size <= limits.high_bytes:
@@ -70,19 +68,19 @@ class Channel:
         return self._put_congested(payload, now)
 
     def take(self) -> bytes:
-        """The oldest payload; raises IndexError if none waits."""
+        """Remove and return the oldest payload. Raises IndexError if the channel is empty."""
         payload = self._queue.popleft()
         self.size -= len(payload)
-        self._relieve()
+        self._update_congestion()
         return payload
 
     def take_all(self) -> list[bytes]:
-        """All that waits, oldest first; nothing if nothing does."""
+        """Remove and return all payloads, oldest first."""
         queue = self._queue
         if not queue:
             return []
         payloads = list(queue)
-        # As `clear`, which costs a call: this is once per payload.
+        # `clear` is inlined because this runs for every delivery.
         queue.clear()
         self._compacted = False
         self.size = 0
@@ -90,36 +88,36 @@ class Channel:
         return payloads
 
     def peek_size(self) -> int:
-        """Bytes of the oldest payload; raises IndexError if none waits."""
+        """Return the size of the oldest payload. Raises IndexError if the channel is empty."""
         return len(self._queue[0])
 
     def clear(self) -> None:
-        """Forget everything that waits."""
+        """Discard all payloads."""
         self._queue.clear()
         self._compacted = False
         self.size = 0
         self.congested_since = None
 
     def expired(self, now: float) -> bool:
-        """Whether congestion has lasted longer than the limit."""
+        """Return whether the channel has been congested for longer than `congested_s`."""
         return self.congested_since is not None and now - self.congested_since > self._limits.congested_s
 
-    def _put_congested(self, payload: bytes, now: float) -> Put:
+    def _put_congested(self, payload: bytes, now: float) -> PutResult:
         limits = self._limits
         if self.congested_since is None:
             self.congested_since = now
         elif self.expired(now):
-            return Put.EXPIRED
+            return PutResult.EXPIRED
         if len(self._queue) >= limits.high_items or self.size + len(payload) > limits.high_bytes:
             if not self._compacted:
                 self._compact()
             if self._merge_last(payload):
-                return Put.MERGED
+                return PutResult.MERGED
         if len(self._queue) >= limits.max_items or self.size + len(payload) > limits.max_bytes:
-            return Put.OVERFLOW
+            return PutResult.OVERFLOW
         self._queue.append(payload)
         self.size += len(payload)
-        return Put.STORED
+        return PutResult.STORED
 
     def _merge_pair(self, first: bytes, second: bytes) -> bytes | None:
         merged = self._merge(first, second)
@@ -140,6 +138,7 @@ class Channel:
         return True
 
     def _compact(self) -> None:
+        """Merge adjacent pairs in one pass. Each pass can halve the queue, so passes stay rare under pressure."""
         old, self._queue = self._queue, deque()
         before = self.merged
         while len(old) > 1:
@@ -155,7 +154,7 @@ class Channel:
         self._queue.extend(old)
         self._compacted = self.merged == before
 
-    def _relieve(self) -> None:
+    def _update_congestion(self) -> None:
         self._compacted = False
         if self.congested_since is None:
             return

@@ -1,4 +1,4 @@
-"""Bounds and timings of a tunnel. All sizes in bytes, all times in seconds."""
+"""Limits and timeouts of a tunnel. Sizes are in bytes and times in seconds."""
 
 from dataclasses import dataclass, field
 
@@ -7,11 +7,10 @@ _MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class ChannelLimits:
-    """Bounds of one route channel.
+    """Limits of one route's buffer, for each direction.
 
-    Past ``high_items`` or ``high_bytes`` the channel is congested and waiting payloads are merged; a channel that stays
-    congested for ``congested_s`` without its consumer getting it below half of both marks drops its route, and so
-    does a payload that fits neither by merging nor by appending.
+    Above `high_items` or `high_bytes`, the buffer is congested and merges payloads. The route is dropped if the buffer
+    would exceed `max_items` or `max_bytes`, or if it stays congested for `congested_s`.
     """
 
     max_items: int = 768
@@ -29,9 +28,15 @@ class ChannelLimits:
 
 @dataclass(frozen=True, slots=True)
 class HealthLimits:
-    """When a tunnel counts as degraded, and when as lost.
+    """Thresholds for treating a tunnel as degraded or lost.
 
-    ``ping_floor_s`` keeps sub-millisecond medians from calling scheduling noise slow.
+    Attributes:
+        ping_multiple: A ping is slow if it takes more than this multiple of the median round trip.
+        ping_floor_s: A ping faster than this is never slow, which filters out scheduling noise.
+        min_samples: Pings required before the median is used.
+        good_to_clear: Consecutive good pings that make a degraded tunnel healthy again.
+        stall_s: A write that blocks for longer than this degrades the tunnel.
+        pong_timeout_s: A ping that is unanswered for longer than this closes the tunnel.
     """
 
     ping_multiple: float = 4.0
@@ -44,11 +49,23 @@ class HealthLimits:
 
 @dataclass(frozen=True, slots=True)
 class TunnelConfig:
-    """Everything a tunnel needs to know; the two ends need not agree except on ``max_frame_bytes`` and ``max_items``.
+    """Settings of one end of a tunnel. Only `max_frame_bytes` and `max_items` must match the peer's.
 
-    ``max_frame_bytes`` stays under gRPC's default message limit of 4 MiB. The window bounds data and close frames
-    sent and not yet acknowledged; ``ack_every`` frames or ``ack_delay_s`` after the first, whichever is sooner, an
-    acknowledgement is sent, so a window must hold what one round trip plus that delay can carry.
+    Attributes:
+        max_frame_bytes: Maximum frame size. The default is below gRPC's 4 MiB message limit.
+        max_items: Maximum payloads per frame.
+        command_items: Maximum payloads in the command channel, the send queue that all routes share.
+        command_bytes: Maximum bytes in the command channel.
+        window_frames: Maximum unacknowledged frames. Should cover one round trip plus `ack_delay_s`.
+        window_bytes: Maximum unacknowledged bytes.
+        ack_every: Received frames after which an acknowledgement is sent immediately.
+        ack_delay_s: Maximum delay of an acknowledgement.
+        ping_interval_s: Interval between pings.
+        ping_jitter_s: Maximum random deviation from that interval.
+        close_timeout_s: Time allowed for a graceful close.
+        tombstones: Number of recently closed routes to remember.
+        route: Limits of each route's buffers.
+        health: Health thresholds.
     """
 
     max_frame_bytes: int = 4 * _MIB - 65536
@@ -61,7 +78,7 @@ class TunnelConfig:
     ack_delay_s: float = 0.05
     ping_interval_s: float = 8.0
     ping_jitter_s: float = 2.0
-    goodbye_s: float = 1.0
+    close_timeout_s: float = 1.0
     tombstones: int = 4096
     route: ChannelLimits = field(default_factory=ChannelLimits)
     health: HealthLimits = field(default_factory=HealthLimits)

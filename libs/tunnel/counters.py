@@ -1,4 +1,4 @@
-"""What the tunnels of one process count; services export it to Prometheus. Plain integers: read at any time."""
+"""Statistics of tunnel traffic, which the services export to Prometheus."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counters:
-    """Monotonic counts, shared by a registry and all of its tunnels. Keys of the mappings are metric labels."""
+    """Cumulative counts shared by a registry and its tunnels. The `Counter` fields are keyed by reason."""
 
     frames_sent: int = 0
     frames_received: int = 0
@@ -14,18 +14,18 @@ class Counters:
     items_received: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    # Inbound items that were dropped, by why: unknown conn_id, or a route whose owner had already closed it.
+    # Received payloads that were dropped because their route was unknown or already closed.
     no_route: int = 0
     channel_closed: int = 0
-    # Offers refused because the command channel was full; routes refused because of max_connections.
+    # Sends refused because the send queue was full, and routes refused because of `max_connections`.
     channel_full: int = 0
     too_many_routes: int = 0
-    # Payloads that were absorbed into a waiting one.
+    # Payloads that were merged into a buffered neighbour.
     merged: int = 0
-    # Exceptions that escaped a callback of the user.
+    # Exceptions raised by application callbacks.
     handler_errors: int = 0
-    # Refused or duplicate closes for lack of room; each is answered again when the peer sends on.
-    answers_suppressed: int = 0
+    # Close replies to unknown routes that were skipped because too many were already queued.
+    refusals_suppressed: int = 0
     routes_opened: int = 0
     tunnels_opened: int = 0
     corrupt: Counter[str] = field(default_factory=Counter)

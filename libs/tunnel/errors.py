@@ -1,7 +1,6 @@
-"""Reasons and typed errors of the tunnel.
+"""Close reasons and exceptions of the tunnel library.
 
-``CloseReason`` and ``FrameKind`` mirror the enums of ``segue/v1/tunnel.proto`` (a test holds them equal) so that the
-rest of the library, and Prometheus labels, work with real Python enums.
+`FrameKind` and `CloseReason` mirror the enums in `segue/v1/tunnel.proto`, which documents each value.
 """
 
 import enum
@@ -9,7 +8,7 @@ from dataclasses import dataclass
 
 
 class FrameKind(enum.IntEnum):
-    """What a frame carries; see ``segue.v1.FrameKind``."""
+    """The type of a frame."""
 
     DATA = 1
     ACK = 2
@@ -19,7 +18,7 @@ class FrameKind(enum.IntEnum):
 
 
 class CloseReason(enum.IntEnum):
-    """Why a route or a tunnel was closed; see ``segue.v1.CloseReason``."""
+    """The reason why a route or a tunnel was closed."""
 
     DONE = 1
     NO_ROUTE = 2
@@ -35,11 +34,11 @@ class CloseReason(enum.IntEnum):
 
     @property
     def label(self) -> str:
-        """Lower-case name, as used in metrics."""
+        """The lower-case name, as used in metrics."""
         return self.name.lower()
 
 
-# A tunnel that ends for one of these did what its owner or its peer's owner asked: not an error.
+# Reasons that indicate a deliberate close by either side, as opposed to a failure.
 EXPECTED_ENDS = frozenset({CloseReason.DONE, CloseReason.RETIRED, CloseReason.SHUTDOWN, CloseReason.IDLE})
 
 
@@ -47,8 +46,7 @@ EXPECTED_ENDS = frozenset({CloseReason.DONE, CloseReason.RETIRED, CloseReason.SH
 class Closed:
     """How a route or a tunnel ended.
 
-    ``by_peer`` is true when the other end said so in a close frame; a lost connection is nobody's decision and is
-    reported with ``by_peer`` false and reason ``PEER_LOST``.
+    `by_peer` is true only if the peer sent a close frame. A broken connection is PEER_LOST with `by_peer` false.
     """
 
     reason: CloseReason
@@ -57,13 +55,13 @@ class Closed:
 
 
 class TunnelError(Exception):
-    """Base of all errors raised by this library."""
+    """Base class of this library's errors."""
 
 
 class CorruptFrameError(TunnelError):
-    """The inbound stream cannot be trusted any more; the tunnel closes and nothing of the frame is delivered.
+    """A received frame is damaged or out of sequence. The tunnel closes without delivering any of it.
 
-    ``reason`` is a short stable label for counters: undecodable, kind, checksum, gap, replay, shape.
+    `reason` is a metric label: undecodable, kind, checksum, gap, replay or shape.
     """
 
     def __init__(self, reason: str, detail: str) -> None:
@@ -73,24 +71,24 @@ class CorruptFrameError(TunnelError):
 
 
 class ProtocolError(TunnelError):
-    """The frame is intact but breaks a rule of the protocol (too large, acknowledges what was never sent)."""
+    """An intact frame violates the protocol, for example by being too large or acknowledging an unsent frame."""
 
 
 class CarrierLostError(TunnelError):
-    """The stream underneath broke; raised by carriers."""
+    """The underlying stream broke."""
 
 
 class ChannelFullError(TunnelError):
-    """The bounded command channel of the tunnel has no room: offer to another tunnel, or wait with ``send``."""
+    """The tunnel's send queue (its command channel) is full. Use another tunnel, or wait with `Route.send`."""
 
     def __init__(self, items: int, size: int) -> None:
-        super().__init__(f"command channel is full ({items} items, {size} bytes wait): use another tunnel or wait")
+        super().__init__(f"command channel is full ({items} items, {size} bytes queued): use another tunnel or wait")
         self.items = items
         self.size = size
 
 
 class PayloadTooLargeError(TunnelError):
-    """One payload exceeds what a frame may hold; split it, or raise ``max_frame_bytes`` at both ends."""
+    """A payload does not fit in one frame."""
 
     def __init__(self, size: int, limit: int) -> None:
         super().__init__(f"payload of {size} bytes exceeds the limit of {limit}: split it or raise max_frame_bytes")
@@ -99,17 +97,17 @@ class PayloadTooLargeError(TunnelError):
 
 
 class TooManyRoutesError(TunnelError):
-    """``max_connections`` is reached; refuse the request or raise the ceiling."""
+    """The registry's `max_connections` limit is reached."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(
-            f"{limit} routes are open, the configured ceiling: refuse the request or raise max_connections"
+            f"{limit} routes are open, the configured limit: refuse the request or raise max_connections"
         )
         self.limit = limit
 
 
 class RouteClosedError(TunnelError):
-    """The route has ended: no more payloads come and none can be sent. ``closed`` says why."""
+    """The route has ended, for the reason in `closed`."""
 
     def __init__(self, conn_id: int, closed: Closed) -> None:
         super().__init__(f"route {conn_id} closed: {closed.reason.label} {closed.detail}".rstrip())
@@ -118,7 +116,7 @@ class RouteClosedError(TunnelError):
 
 
 class TunnelClosedError(TunnelError):
-    """The tunnel has ended or is ending; dial again. ``closed`` says why."""
+    """The tunnel has ended or is closing, for the reason in `closed`."""
 
     def __init__(self, closed: Closed) -> None:
         super().__init__(f"tunnel closed: {closed.reason.label} {closed.detail}".rstrip())

@@ -1,9 +1,8 @@
-"""Frame codec: bytes of ``segue.v1.Frame`` to and from checked values.
+"""Encode and validate tunnel frames (`segue.v1.Frame`).
 
-The checksum is zlib's CRC-32 over each item's u64-LE conn_id ‖ u32-LE payload length ‖ payload. It covers the items;
-the sequence number is covered by the demand for the next one exactly, and the kind by the shape each kind must have.
-Decoding checks everything before it returns anything, so a caller that delivers only what ``decode`` returned
-delivers nothing of a corrupt frame.
+A frame holds a batch of items, each a payload for the route with a given `conn_id`. The checksum covers only the items.
+Damage to the sequence number is caught by the reader's sequence check, and damage to the kind by the shape that each
+kind requires. `decode` validates the whole frame first, so no part of a corrupt frame is delivered.
 """
 
 import struct
@@ -20,8 +19,9 @@ from .errors import Closed, CloseReason, CorruptFrameError, FrameKind, ProtocolE
 # (conn_id, payload)
 Item = tuple[int, bytes]
 
+# The conn_id that addresses the tunnel itself instead of a route.
 CONTROL = 0
-# Upper bounds of what protobuf adds: tags and varints of one item; kind, seq and crc32 of the frame.
+# Upper bounds on protobuf's encoding overhead per item and per frame, in bytes.
 ITEM_OVERHEAD = 32
 FRAME_OVERHEAD = 32
 NONCE_BYTES = 8
@@ -30,13 +30,13 @@ MAX_DETAIL = 1024
 _HEAD = struct.Struct("<QI")
 _U64 = struct.Struct("<Q")
 _KINDS: dict[int, FrameKind] = {int(kind): kind for kind in FrameKind}
-# A member looked up by name costs as much as an item.
+# Enum member lookup is slow enough to matter once per frame.
 _DATA = FrameKind.DATA
 _REASONS: frozenset[int] = frozenset(CloseReason)
 
 
 class Frame(NamedTuple):
-    """A decoded frame: its shape and checksum hold. ``items`` in the order sent."""
+    """A decoded frame with a valid checksum and shape."""
 
     kind: FrameKind
     seq: int
@@ -44,29 +44,21 @@ class Frame(NamedTuple):
 
 
 def checksum(items: Sequence[Item]) -> int:
-    """CRC-32 of the items as the wire contract defines it."""
+    """Return the CRC-32 over each item's conn_id (u64 LE), payload length (u32 LE) and payload."""
     pieces: list[bytes] = []
     for conn_id, payload in items:
         pieces.append(_HEAD.pack(conn_id, len(payload)))
         pieces.append(payload)
-    # One pass over a copy beats two calls per item: items are mostly small.
+    # Items are mostly small, so one call on a joined copy is faster than two calls per item.
     return zlib.crc32(b"".join(pieces))
 
 
-Verify = Callable[[Sequence[Item], int], None]
-
-
-def verify_checksum(items: Sequence[Item], crc32: int) -> None:
-    """Raises CorruptFrameError unless ``crc32`` is the checksum of ``items``."""
-    found = checksum(items)
-    if found != crc32:
-        raise CorruptFrameError("checksum", f"frame says {crc32:08x}, items hash to {found:08x}")
 
 
 def encode(kind: FrameKind, seq: int, items: Sequence[Item]) -> bytes:
-    """Serialize one frame; the caller keeps it within the limits."""
+    """Serialize a frame. The caller is responsible for the size limits."""
     frame = tunnel_pb2.Frame(kind=kind, seq=seq, crc32=checksum(items))  # type: ignore[arg-type]
-    # Made in place: items handed to the constructor are built twice, which costs more than all the rest.
+    # Build the items in place, because protobuf copies items that are passed to the constructor.
     add = frame.items.add
     for conn_id, payload in items:
         item = add()
@@ -75,26 +67,28 @@ def encode(kind: FrameKind, seq: int, items: Sequence[Item]) -> bytes:
     return frame.SerializeToString()
 
 
-def decode(data: bytes, max_frame_bytes: int, max_items: int, verify: Verify = verify_checksum) -> Frame:
-    """Parse and check one frame.
+def decode(data: bytes, max_frame_bytes: int, max_items: int) -> Frame:
+    """Parse and validate a frame.
 
     Raises:
-        CorruptFrameError: undecodable, of no known kind, wrong checksum, or of a shape its kind cannot have.
-        ProtocolError: larger or with more items than the limits allow.
+        CorruptFrameError: If it cannot be parsed, or its kind, checksum or shape is invalid.
+        ProtocolError: If it exceeds `max_frame_bytes` or `max_items`.
     """
     if len(data) > max_frame_bytes:
         raise ProtocolError(f"frame of {len(data)} bytes exceeds the limit of {max_frame_bytes}")
     try:
         message = tunnel_pb2.Frame.FromString(data)
     except DecodeError as error:
-        raise CorruptFrameError("undecodable", f"{len(data)} bytes are no frame: {error}") from None
+        raise CorruptFrameError("undecodable", f"{len(data)} bytes are not a valid frame: {error}") from None
     kind = _KINDS.get(message.kind)
     if kind is None:
         raise CorruptFrameError("kind", f"unknown frame kind {message.kind}")
     items = [(item.conn_id, item.payload) for item in message.items]
     if len(items) > max_items:
         raise ProtocolError(f"frame of {len(items)} items exceeds the limit of {max_items}")
-    verify(items, message.crc32)
+    actual = checksum(items)
+    if actual != message.crc32:
+        raise CorruptFrameError("checksum", f"expected {message.crc32:08x}, computed {actual:08x}")
     if kind is not _DATA:
         _check_shape(kind, items)
     elif not items:
@@ -113,15 +107,15 @@ def _check_shape(kind: FrameKind, items: list[Item]) -> None:
 
 
 def encode_close(reason: CloseReason, detail: str = "") -> bytes:
-    """The payload of a close item; ``detail`` is cut to MAX_DETAIL characters."""
+    """Serialize the payload of a close item, truncating `detail` to MAX_DETAIL characters."""
     return tunnel_pb2.Close(reason=int(reason), detail=detail[:MAX_DETAIL]).SerializeToString()  # type: ignore[arg-type]
 
 
 def decode_close(payload: bytes) -> Closed:
-    """Parse a close item. Raises CorruptFrameError without a known reason.
+    """Parse the payload of a close item. Raises CorruptFrameError unless it has a known reason.
 
-    Fields added later are ignored. A payload whose first field is a message (every payload of this system is a oneof of
-    messages) has no reason when read as a close, so data cannot pass for one if the kind of its frame was damaged.
+    Every data payload in Segue is a oneof of messages, which has no reason when it is parsed as `Close`. A data frame
+    with a damaged kind therefore cannot be mistaken for a close.
     """
     try:
         message = tunnel_pb2.Close.FromString(payload)
@@ -133,16 +127,16 @@ def decode_close(payload: bytes) -> Closed:
 
 
 def encode_u64(value: int) -> bytes:
-    """An acknowledgement's or a ping's payload: u64-LE."""
+    """Serialize the payload of an acknowledgement or ping."""
     return _U64.pack(value)
 
 
 def decode_u64(payload: bytes) -> int:
-    """Inverse of ``encode_u64``; the shape check has fixed the length."""
+    """Parse the 8-byte payload of an acknowledgement or ping."""
     (value,) = _U64.unpack(payload)
     return int(value)
 
 
 def payload_limit(max_frame_bytes: int) -> int:
-    """Bytes of the largest payload that one frame can hold."""
+    """Return the size of the largest payload that fits in one frame."""
     return max_frame_bytes - FRAME_OVERHEAD - ITEM_OVERHEAD

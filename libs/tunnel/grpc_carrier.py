@@ -1,12 +1,10 @@
-"""gRPC streams as carriers, at either end, carrying serialized frames.
+"""Run tunnels over gRPC's bidirectional Attach streams, as client (`dial`) or server (`with_attach`).
 
-The frame codec serializes and checks bytes itself (size limit and undecodable input become typed ends of the tunnel,
-not errors inside the gRPC runtime), so the method is called and served without gRPC's own (de)serializers. On the
-wire nothing differs from the generated stubs and servicers; reflection describes the same method.
+The streams carry raw bytes and bypass gRPC's serializers, so that a malformed frame closes the tunnel with a specific
+reason instead of failing inside gRPC. The wire format is the same as that of the generated stubs.
 
-gRPC traps held here: cancelling an awaited ``read`` cancels the whole call, so a carrier's read is only cancelled at
-the end; a server's read reports a broken connection as a plain end of stream; a handler ends with ``context.abort``,
-never with an escaping exception.
+Two properties of grpc.aio matter here. Cancelling a pending read cancels the whole call, and a server sees a broken
+connection as a normal end of stream.
 """
 
 import asyncio
@@ -21,14 +19,14 @@ from .carrier import Carrier
 from .errors import CarrierLostError, CloseReason
 from .tunnel import Tunnel
 
-# grpc's stubs type neither the calls nor the contexts of raw methods.
+# gRPC's type stubs do not cover the calls and contexts of raw methods.
 Call = Any
 Context = Any
 T = TypeVar("T")
 
 _EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 
-# A generated add_…Servicer_to_server: (servicer, server).
+# The signature of a generated `add_<Name>Servicer_to_server(servicer, server)`.
 Register = Callable[[Any, Any], None]
 Attach = Callable[[Carrier, Context], Awaitable[None]]
 
@@ -38,69 +36,68 @@ _ABORTS = {
 }
 
 
-class _Begun(Generic[T]):
-    """An operation that runs already, to be awaited later, once; a coroutine alone begins only when it is awaited.
+class _EagerCall(Generic[T]):
+    """Starts a coroutine immediately and lets the caller await its result later, once.
 
-    Its first step is taken here, in the caller's task; the others when ``result`` is awaited. No task of its own: one
-    for each message costs more than is gained, and would not begin before its creator next waits.
+    A task would be too expensive for every message, and it would not start until the caller next yields.
     """
 
     __slots__ = ("_awaited", "_ended", "_work")
 
-    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
-        self._work = work
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self._coroutine = coroutine
         self._awaited: Any = None
-        self._ended: BaseException | None = None
+        self._outcome: BaseException | None = None
         try:
-            self._awaited = work.send(None)
-        except BaseException as ended:
-            self._ended = ended
+            self._awaited = coroutine.send(None)
+        except BaseException as outcome:
+            self._outcome = outcome
 
     @types.coroutine
     def result(self) -> Generator[Any, Any, T]:
-        """What came of it; raises what it raised."""
-        if isinstance(self._ended, StopIteration):
-            return self._ended.value  # type: ignore[no-any-return]
-        if self._ended is not None:
-            raise self._ended
+        """Run the coroutine to completion and return its result or raise its exception."""
+        if isinstance(self._outcome, StopIteration):
+            return self._outcome.value  # type: ignore[no-any-return]
+        if self._outcome is not None:
+            raise self._outcome
         try:
             yield self._awaited
         except BaseException as error:
-            # Cancelled while it waits: the operation must hear of it, and may wait on.
+            # Forward the cancellation. The coroutine may handle it and continue to wait.
             try:
-                yield self._work.throw(error)
+                yield self._coroutine.throw(error)
             except StopIteration as stop:
                 return stop.value  # type: ignore[no-any-return]
-        return (yield from self._work)  # type: ignore[no-any-return]
+        return (yield from self._coroutine)  # type: ignore[no-any-return]
 
     def drop(self) -> None:
-        """Nobody awaits it any more."""
-        self._work.close()
+        """Close the coroutine without awaiting it."""
+        self._coroutine.close()
 
 
 class ClientCarrier:
-    """The dialing end of an Attach stream; cancelling resets it, and the server may drop what it has not read."""
+    """The client end of an Attach stream. Cancelling resets the stream, so the server may lose unread data."""
 
-    cancel_overtakes: ClassVar[bool] = True
+    cancel_discards_writes: ClassVar[bool] = True
 
     def __init__(self, call: Call, peer: str) -> None:
         self._call = call
         self._peer = peer
-        self._ahead: _Begun[Any] | None = None
+        self._next_read: _EagerCall[Any] | None = None
 
     @property
     def peer(self) -> str:
-        """The dialed target."""
+        """The dialed address."""
         return self._peer
 
     async def read(self) -> bytes | None:
-        """See Carrier."""
-        ahead, self._ahead = self._ahead, None
+        """Return the next message, or None at the end of the stream."""
+        pending, self._next_read = self._next_read, None
         try:
-            data = await (ahead.result() if ahead is not None else self._call.read())
+            data = await (pending.result() if pending is not None else self._call.read())
             if data is not _EOF:
-                # The runtime fetches the next one while this one is looked at.
-                self._ahead = _Begun(self._call.read())
+                # Read ahead, so that gRPC fetches the next message while this one is processed.
+                self._next_read = _EagerCall(self._call.read())
         except grpc.aio.AioRpcError as error:
             raise CarrierLostError(_describe(error)) from None
         except (grpc.aio.BaseError, asyncio.InvalidStateError) as error:
@@ -108,7 +105,7 @@ class ClientCarrier:
         return None if data is _EOF else bytes(data)
 
     async def write(self, data: bytes) -> None:
-        """See Carrier."""
+        """Send one message."""
         try:
             await self._call.write(data)
         except grpc.aio.AioRpcError as error:
@@ -117,7 +114,7 @@ class ClientCarrier:
             raise CarrierLostError(str(error)) from None
 
     async def finish(self) -> None:
-        """See Carrier."""
+        """Half-close the stream."""
         try:
             await self._call.done_writing()
         except grpc.aio.AioRpcError as error:
@@ -126,32 +123,32 @@ class ClientCarrier:
             raise CarrierLostError(str(error)) from None
 
     def cancel(self) -> None:
-        """See Carrier."""
+        """Cancel the call and any pending read."""
         self._call.cancel()
-        if self._ahead is not None:
-            self._ahead.drop()
-            self._ahead = None
+        if self._next_read is not None:
+            self._next_read.drop()
+            self._next_read = None
 
     def lost(self) -> bool:
-        """A cancelled dialer was cancelled here, not by its peer."""
+        """Return False, because a client's task is only ever cancelled locally."""
         return False
 
 
 class ServerCarrier:
-    """The accepting end of an Attach stream, which ends behind all it has written when the handler returns."""
+    """The server end of an Attach stream. gRPC flushes and closes it when the handler returns."""
 
-    cancel_overtakes: ClassVar[bool] = False
+    cancel_discards_writes: ClassVar[bool] = False
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     @property
     def peer(self) -> str:
-        """The caller's address as gRPC writes it."""
+        """The client's address in gRPC's notation."""
         return str(self._context.peer())
 
     async def read(self) -> bytes | None:
-        """See Carrier."""
+        """Return the next message, or None at the end of the stream."""
         try:
             data = await self._context.read()
         except grpc.aio.BaseError as error:
@@ -159,20 +156,20 @@ class ServerCarrier:
         return None if data is _EOF else bytes(data)
 
     async def write(self, data: bytes) -> None:
-        """See Carrier."""
+        """Send one message."""
         try:
             await self._context.write(data)
         except grpc.aio.BaseError as error:
             raise CarrierLostError(str(error)) from None
 
     async def finish(self) -> None:
-        """A server's direction ends with its handler."""
+        """Do nothing, because a server cannot half-close."""
 
     def cancel(self) -> None:
-        """A server's stream ends with its handler."""
+        """Do nothing, because the stream ends when the handler returns."""
 
     def lost(self) -> bool:
-        """gRPC cancels the handler of a call whose client has gone."""
+        """Return whether gRPC cancelled the handler because the client disconnected."""
         return bool(self._context.cancelled())
 
 
@@ -184,20 +181,19 @@ def dial(
     method: str = "Attach",
     metadata: Sequence[tuple[str, str]] = (),
 ) -> ClientCarrier:
-    """Start an Attach call on ``service`` (full name); connection errors surface from the carrier's first read.
+    """Start an Attach call on `service`, a full name such as "segue.v1.Worker".
 
-    ``target`` is what ``Carrier.peer`` reports. The channel stays the caller's to close.
+    Connection errors are raised by the carrier's first read. `target` is only used as `Carrier.peer`. The caller
+    remains responsible for closing the channel.
     """
     raw: Any = channel.stream_stream(f"/{service}/{method}", request_serializer=None, response_deserializer=None)
     return ClientCarrier(raw(metadata=tuple(metadata) or None), target)
 
 
 def with_attach(register: Register, service: str, attach: Attach, *, method: str = "Attach") -> Register:
-    """A service's generated ``add_…Servicer_to_server``, with one method of it served raw by ``attach``.
+    """Wrap a generated servicer registration so that `attach` serves the Attach method on raw bytes.
 
-    ``service``: its full name, such as segue.v1.Worker.
-
-    ``attach`` builds a tunnel on the carrier and awaits ``serve_tunnel``; the servicer's own method is never called.
+    `attach` should create a tunnel on the carrier and await `serve_tunnel`. `service` is the service's full name.
     """
 
     async def behaviour(_requests: object, context: Context) -> None:
@@ -205,7 +201,7 @@ def with_attach(register: Register, service: str, attach: Attach, *, method: str
 
     def register_both(servicer: Any, server: Any) -> None:
         register(servicer, server)
-        # Of two registrations of a method the later one holds.
+        # The later registration of a method overrides the generated one.
         handler = grpc.stream_stream_rpc_method_handler(behaviour, request_deserializer=None, response_serializer=None)
         server.add_registered_method_handlers(service, {method: handler})
 
@@ -213,7 +209,7 @@ def with_attach(register: Register, service: str, attach: Attach, *, method: str
 
 
 async def serve_tunnel(tunnel: Tunnel, context: Context) -> None:
-    """Run an accepted tunnel to its end; a corrupt or misbehaving peer sees it in the status of its call."""
+    """Run an accepted tunnel until it ends. If the peer sent invalid frames, abort the call with an error status."""
     closed = await tunnel.run()
     code = _ABORTS.get(closed.reason)
     if code is not None and not closed.by_peer:

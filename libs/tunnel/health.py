@@ -1,8 +1,8 @@
-"""Is this tunnel well? Pings against their own median, stalls, a full command channel. Pure: time comes as a number.
+"""Track whether a tunnel is healthy, degraded or lost. Times are the caller's monotonic seconds.
 
-Degraded = a ping over a multiple of the median, a send that does not return, or a command channel that was full. It is
-cleared after N good pings in a row with none of these in between. A ping that stays unanswered past its limit means the
-peer is lost; that is what finds a silent network, where a reset is seen at once.
+A slow ping, a blocked write or a full send queue marks the tunnel as degraded, and the pool then prefers other tunnels.
+Several consecutive good pings clear the mark. An unanswered ping means that the peer is lost, which detects a network
+that drops packets without resetting the connection.
 """
 
 import enum
@@ -13,7 +13,7 @@ from .config import HealthLimits
 
 
 class Degraded(enum.StrEnum):
-    """Why a tunnel is degraded; the values are metric labels."""
+    """The reason why a tunnel is degraded. The values are metric labels."""
 
     PING_SLOW = "ping_slow"
     CHANNEL_FULL = "channel_full"
@@ -21,7 +21,7 @@ class Degraded(enum.StrEnum):
 
 
 class Health:
-    """Written by the tunnel's tasks, read by whoever selects tunnels."""
+    """The health of one tunnel, updated by the tunnel's tasks."""
 
     __slots__ = ("_good", "_limits", "_nonce", "_samples", "_sent_at", "last_rtt", "reasons")
 
@@ -30,36 +30,36 @@ class Health:
         self._samples: deque[float] = deque(maxlen=63)
         self._nonce: bytes | None = None
         self._sent_at = 0.0
-        self._good = 0
+        self._good_pings = 0
         self.last_rtt: float | None = None
         self.reasons: set[Degraded] = set()
 
     def reconfigure(self, limits: HealthLimits) -> None:
-        """Judge by these from here on."""
+        """Replace the thresholds."""
         self._limits = limits
 
     @property
     def degraded(self) -> bool:
-        """Whether any reason stands."""
+        """Whether the tunnel is degraded for any reason."""
         return bool(self.reasons)
 
     @property
     def median_rtt(self) -> float | None:
-        """Median round trip of the recent pings, in seconds; none before the first pong."""
+        """The median round-trip time of recent pings in seconds, or None before the first pong."""
         return median(self._samples) if self._samples else None
 
     @property
     def awaiting_pong(self) -> bool:
-        """Whether a ping is in flight; there is at most one."""
+        """Whether a ping is in flight. There is never more than one."""
         return self._nonce is not None
 
     def ping_sent(self, nonce: bytes, now: float) -> None:
-        """A ping was handed to the writer."""
+        """Record that a ping was queued."""
         self._nonce = nonce
         self._sent_at = now
 
     def pong(self, nonce: bytes, now: float) -> bool:
-        """A pong came back; false if it answers no ping in flight."""
+        """Record a pong. Return False if it does not match the ping in flight."""
         if nonce != self._nonce:
             return False
         self._nonce = None
@@ -70,23 +70,23 @@ class Health:
         if slow:
             self.mark(Degraded.PING_SLOW)
         else:
-            self._good += 1
-            if self._good >= self._limits.good_to_clear:
+            self._good_pings += 1
+            if self._good_pings >= self._limits.good_to_clear:
                 self.reasons.clear()
         return True
 
     def mark(self, reason: Degraded) -> bool:
-        """Something is not well; true if that is news."""
-        self._good = 0
+        """Mark the tunnel as degraded. Return True if the reason is new."""
+        self._good_pings = 0
         if reason in self.reasons:
             return False
         self.reasons.add(reason)
         return True
 
     def check(self, now: float, write_started: float | None) -> bool:
-        """Look at what is outstanding; false if the peer must be given up.
+        """Check for a blocked write and an overdue pong. Return False if the peer is lost.
 
-        ``write_started``: when the send in progress began, or None.
+        `write_started` is the start time of the write in progress, or None.
         """
         if write_started is not None and now - write_started > self._limits.stall_s:
             self.mark(Degraded.SEND_STALLED)
@@ -97,9 +97,9 @@ class Health:
             self.mark(Degraded.PING_SLOW)
         return waited <= self._limits.pong_timeout_s
 
-    def forgive(self, asleep_s: float) -> None:
-        """This process itself did not run for that long (stopped, or its loop blocked): no evidence about the peer."""
-        self._sent_at += asleep_s
+    def discount_pause(self, paused_s: float) -> None:
+        """Exclude time in which this process did not run, so that a local pause is not blamed on the peer."""
+        self._sent_at += paused_s
 
     def _is_slow(self, rtt: float) -> bool:
         if len(self._samples) < self._limits.min_samples:

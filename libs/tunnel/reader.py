@@ -1,9 +1,7 @@
-"""The receiving half of a tunnel: the one task that reads, checks and dispatches, and never waits for a consumer.
+"""The receiving task of a tunnel: it validates frames and hands their payloads to routes.
 
-Per frame: decode and check the whole of it, demand the next sequence number, then per item one look-up by conn_id and
-one bounded put. Anything wrong with the frame raises before a single item is delivered. An item for a conn_id without
-a route is dropped and counted: ``channel_closed`` if the route was closed here lately (the peer has been told), else
-``no_route``, answered with one close. Which were closed or answered lately is remembered in a bounded map.
+The reader never waits for a consumer. If a route's buffer refuses a payload, that route is dropped and the others
+continue. A payload for an unknown route either opens a new route or is answered with a single close.
 """
 
 from collections import OrderedDict
@@ -11,60 +9,60 @@ from collections.abc import Callable
 from typing import Protocol
 
 from .carrier import Carrier
-from .channel import Put
+from .channel import PutResult
 from .config import TunnelConfig
 from .counters import Counters
 from .errors import Closed, CloseReason, FrameKind
-from .frames import CONTROL, Frame, Verify, decode, decode_close, decode_u64, encode_close, verify_checksum
+from .frames import CONTROL, Frame, decode, decode_close, decode_u64, encode_close
 from .health import Health
 from .registry import TunnelEntry
 from .route import Route
 from .sequence import ReceiveSequence
 from .writer import Writer
 
-# A member looked up by name costs as much as the put itself.
-_STORED, _MERGED = Put.STORED, Put.MERGED
+# Enum member lookup is slow enough to matter once per payload.
+_STORED, _MERGED = PutResult.STORED, PutResult.MERGED
 _DATA, _ACK, _CLOSE, _PING = FrameKind.DATA, FrameKind.ACK, FrameKind.CLOSE, FrameKind.PING
 
 
 class Tombstones:
-    """The conn_ids that ended most lately; whether an item for one of them still needs an answer."""
+    """Remembers recently closed routes, so that their late payloads are dropped without another close reply."""
 
     __slots__ = ("_ended", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self._ended: OrderedDict[int, CloseReason] = OrderedDict()
+        self._reasons: OrderedDict[int, CloseReason] = OrderedDict()
 
     def add(self, conn_id: int, reason: CloseReason) -> None:
-        """Remember one, forgetting the oldest past the limit."""
-        self._ended[conn_id] = reason
-        while len(self._ended) > self.limit:
-            self._ended.popitem(last=False)
+        """Remember a closed route, and evict the oldest entries beyond the limit."""
+        self._reasons[conn_id] = reason
+        while len(self._reasons) > self.limit:
+            self._reasons.popitem(last=False)
 
     def get(self, conn_id: int) -> CloseReason | None:
-        """NO_ROUTE or CHANNEL_CLOSED if remembered."""
-        return self._ended.get(conn_id)
+        """Return CHANNEL_CLOSED for a closed route, NO_ROUTE for a refused one, or None if the id is unknown."""
+        return self._reasons.get(conn_id)
 
 
-class Dispatch(Protocol):
-    """What the reader asks of its tunnel. All of it returns at once."""
+class Dispatcher(Protocol):
+    """The non-blocking methods of `Tunnel` that the reader calls."""
 
     def now(self) -> float: ...
 
     def accept(self, conn_id: int, payload: bytes) -> bool:
-        """Open a route for an item on a conn_id not seen before; false if this end takes none."""
+        """Handle the first payload of a new route. Return False if this end does not accept it."""
         ...
 
     def control(self, payload: bytes) -> None: ...
 
     def end_route(self, route: Route, closed: Closed) -> None: ...
 
-    def schedule_ack(self, at_once: bool) -> None: ...
+    def schedule_ack(self, immediately: bool) -> None: ...
 
 
 class Reader:
-    """Owned by a tunnel."""
+    """Reads and dispatches the frames of one tunnel."""
 
     def __init__(
         self,
@@ -74,8 +72,7 @@ class Reader:
         health: Health,
         entry: TunnelEntry,
         writer: Writer,
-        dispatch: Dispatch,
-        verify: Verify = verify_checksum,
+        tunnel: Dispatcher,
     ) -> None:
         self._carrier = carrier
         self._config = config
@@ -83,29 +80,34 @@ class Reader:
         self._health = health
         self._entry = entry
         self._writer = writer
-        self._dispatch = dispatch
-        self._verify = verify
+        self._tunnel = tunnel
         self.sequence = ReceiveSequence(config.ack_every)
         self.tombstones = Tombstones(config.tombstones)
         self.on_first_frame: Callable[[], None] | None = None
 
     def reconfigure(self, config: TunnelConfig) -> None:
-        """Other bounds from here on."""
+        """Apply new limits."""
         self._config = config
         self.sequence.ack_every = config.ack_every
         self.tombstones.limit = config.tombstones
 
     async def run(self) -> Closed:
-        """Read until the peer ends the tunnel; how it did. Raises what the codec and the carrier raise."""
+        """Read frames until the peer ends the tunnel, and return the reason.
+
+        Raises:
+            CorruptFrameError: If a frame is damaged or out of sequence.
+            ProtocolError: If the peer violates a limit or sends an invalid acknowledgement.
+            CarrierLostError: If the stream breaks.
+        """
         read, counters = self._carrier.read, self._counters
         while True:
             data = await read()
             config = self._config
             if data is None:
                 return Closed(CloseReason.PEER_LOST, "the stream ended without a close")
-            frame = decode(data, config.max_frame_bytes, config.max_items, self._verify)
+            frame = decode(data, config.max_frame_bytes, config.max_items)
             self.sequence.accept(frame.seq)
-            now = self._dispatch.now()
+            now = self._tunnel.now()
             self._entry.last_activity = now
             counters.frames_received += 1
             counters.bytes_received += len(data)
@@ -131,30 +133,30 @@ class Reader:
         for conn_id, payload in frame.items:
             route = lookup(conn_id)
             if route is not None:
-                put = route.deliver(payload, now)
-                if put is not _STORED and put is not _MERGED:
-                    closed = Closed(CloseReason.RESOURCE_EXHAUSTED, f"inbound channel: {put.name.lower()}")
-                    self._dispatch.end_route(route, closed)
+                result = route.deliver(payload, now)
+                if result is not _STORED and result is not _MERGED:
+                    closed = Closed(CloseReason.RESOURCE_EXHAUSTED, f"inbound channel: {result.name.lower()}")
+                    self._tunnel.end_route(route, closed)
             elif conn_id == CONTROL:
-                self._dispatch.control(payload)
+                self._tunnel.control(payload)
             else:
                 self._on_unbound(conn_id, payload)
-        self._dispatch.schedule_ack(self.sequence.needs_ack())
+        self._tunnel.schedule_ack(self.sequence.needs_ack())
 
     def _on_unbound(self, conn_id: int, payload: bytes) -> None:
-        ended = self.tombstones.get(conn_id)
-        if ended is CloseReason.CHANNEL_CLOSED:
+        tombstone = self.tombstones.get(conn_id)
+        if tombstone is CloseReason.CHANNEL_CLOSED:
             self._counters.channel_closed += 1
-        elif ended is not None:
+        elif tombstone is not None:
             self._counters.no_route += 1
-        elif not self._dispatch.accept(conn_id, payload):
+        elif not self._tunnel.accept(conn_id, payload):
             self._counters.no_route += 1
-            self.refuse(conn_id, CloseReason.NO_ROUTE, "no such route here")
+            self.refuse(conn_id, CloseReason.NO_ROUTE, "unknown route")
 
     def refuse(self, conn_id: int, reason: CloseReason, detail: str) -> None:
-        """Answer an item that has no route with one close, unless too many such answers wait already."""
+        """Reply to a payload without a route with a close, unless too many closes are already queued."""
         if self._writer.waiting_closes >= self._config.tombstones + len(self._entry.routes):
-            self._counters.answers_suppressed += 1
+            self._counters.refusals_suppressed += 1
             return
         self.tombstones.add(conn_id, CloseReason.NO_ROUTE)
         self._writer.send_close(conn_id, encode_close(reason, detail))
@@ -166,6 +168,6 @@ class Reader:
                 return closed
             route = self._entry.routes.get(conn_id)
             if route is not None:
-                self._dispatch.end_route(route, closed)
-        self._dispatch.schedule_ack(self.sequence.needs_ack())
+                self._tunnel.end_route(route, closed)
+        self._tunnel.schedule_ack(self.sequence.needs_ack())
         return None

@@ -1,15 +1,11 @@
-"""Routes, bindings and permits of one process's end: which route is bound to which tunnel, and nothing left behind.
+"""Track which routes (requests) are bound to which tunnels, and clean up after every route exactly once.
 
-Each tunnel has an entry with its own conn_id → route map, which its reader looks up directly: conn_ids are unique per
-dialing process, so at an accepting end two peers may use the same one. ``bindings`` holds (tunnel id, conn_id) →
-route.
+A route ends in two steps. `Registry.drop` synchronously stops delivery and wakes the consumer. A background task then
+removes the binding, calls `on_closed` and releases the route's *permit*. Each route reserves its permit before it
+opens, so the permits bound the cleanup queue and cleanup can never be refused.
 
-The end of a route has two halves. ``drop`` is synchronous: the hot route is gone, the consumer woken. The rest
-(removing the binding under the binding lock, telling the owner, giving the permit back) is handed to the one cleanup
-task. Its queue needs no bound of its own: every entry holds a permit, reserved when the route was leased.
-
-The binding lock linearizes binding with whoever else publishes or retires tunnels; nothing is awaited while this
-module holds it. Dropping a route and losing a tunnel do not wait for it: they only ever remove.
+The binding lock orders new bindings against the pool's changes to the set of tunnels. It is never held across an await,
+and dropping a route or a tunnel does not need it.
 """
 
 import asyncio
@@ -29,11 +25,11 @@ from .route import Permit, Route
 
 P = ParamSpec("P")
 _LOG = logging.getLogger(__name__)
-_BATCH = 256
+_CLEANUP_BATCH = 256
 
 
 class TunnelEntry:
-    """The registry's view of one live tunnel: its send route, its bindings, its activity."""
+    """The open routes of one tunnel by conn_id. Ids are unique per dialing process, so two tunnels may share one."""
 
     __slots__ = ("idle_since", "last_activity", "opened_at", "routes", "tunnel_id")
 
@@ -41,14 +37,14 @@ class TunnelEntry:
         self.tunnel_id = tunnel_id
         self.routes: dict[int, Route] = {}
         self.opened_at = now
-        # Monotonic seconds: last inbound frame; and since when no route is bound (None while any is).
+        # In monotonic seconds: the last received frame, and the end of the last route (None while one is open).
         self.last_activity = now
         self.idle_since: float | None = now
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What is held now; all zero at rest but ``tunnels``."""
+    """The registry's resource counts. With no open routes, all but `tunnels` return to zero."""
 
     tunnels: int
     routes: int
@@ -58,10 +54,12 @@ class Snapshot:
 
 
 class Registry:
-    """An async context manager: routes can be leased between enter and exit.
+    """The routes of a set of tunnels. Use it as an async context manager, which runs the cleanup task.
 
-    ``max_connections``: ceiling on open routes, 0 for none; routes that are closed but not yet cleaned up may exceed it
-    by ``cleanup_headroom``.
+    Args:
+        max_connections: Maximum open routes; 0 means no limit.
+        cleanup_headroom: Additional permits for routes that are closed but not yet cleaned up.
+        counters: The statistics to update; a new set by default.
     """
 
     def __init__(
@@ -84,11 +82,11 @@ class Registry:
         self._cleanups: deque[tuple[Route, Closed]] = deque()
         self._wake = asyncio.Event()
         self._cleaner: asyncio.Task[None] | None = None
-        self._rest = asyncio.Event()
-        self._rest.set()
+        self._idle = asyncio.Event()
+        self._idle.set()
 
     async def __aenter__(self) -> Self:
-        self._cleaner = spawn(self._clean(), name="tunnel-registry-cleanup")
+        self._cleaner = spawn(self._run_cleanup(), name="tunnel-registry-cleanup")
         return self
 
     async def __aexit__(
@@ -98,33 +96,33 @@ class Registry:
         assert cleaner is not None
         cleaner.cancel()
         await asyncio.gather(cleaner, return_exceptions=True)
-        # Nothing runs beside this any more: what the task has left is finished here, without the lock.
+        # The cleanup task has stopped, so finish its queue here. No other task needs the lock now.
         while self._cleanups:
-            self._clean_one(*self._cleanups.popleft())
+            self._clean_route(*self._cleanups.popleft())
 
     def snapshot(self) -> Snapshot:
-        """What is held now."""
+        """Return the current resource counts."""
         return Snapshot(len(self.tunnels), self._routes, len(self.bindings), self._permits, len(self._cleanups))
 
     async def wait_idle(self, timeout_s: float) -> None:
-        """Wait until no route, binding or permit is held. Raises TimeoutError."""
+        """Wait until every route has ended and been cleaned up. Raises TimeoutError."""
         async with asyncio.timeout(timeout_s):
-            await self._rest.wait()
+            await self._idle.wait()
 
     def new_entry(self, now: float) -> TunnelEntry:
-        """An entry for a tunnel to be, with an id never used before in this process; holds nothing until attached."""
+        """Create an entry with a new tunnel id. It is not tracked until `attach` is called."""
         return TunnelEntry(next(self._tunnel_ids), now)
 
     def attach(self, entry: TunnelEntry) -> None:
-        """The tunnel came up: routes may be bound to it."""
+        """Register a running tunnel, so that routes can be bound to it."""
         self.tunnels[entry.tunnel_id] = entry
 
     def next_conn_id(self) -> int:
-        """Dialing side: a conn_id never used before in this process."""
+        """Allocate a route id on the dialing side. Ids increase and are never reused."""
         return next(self._conn_ids)
 
     def lease(self) -> Permit:
-        """Reserve the cleanup of one route. Raises TooManyRoutesError."""
+        """Reserve the permit for a new route. Raises TooManyRoutesError at the limit."""
         if self._cleaner is None:
             raise RuntimeError("the registry is not entered: use it as an async context manager")
         limit = self.max_connections
@@ -132,14 +130,11 @@ class Registry:
             self.counters.too_many_routes += 1
             raise TooManyRoutesError(limit)
         self._permits += 1
-        self._rest.clear()
+        self._idle.clear()
         return Permit(self._return_permit)
 
     def bind(self, entry: TunnelEntry, route: Route) -> None:
-        """Make ``route`` the one active route of its conn_id on this tunnel.
-
-        Raises KeyError if the tunnel is gone or the conn_id has a route already.
-        """
+        """Bind a route to a tunnel. Raises KeyError if the tunnel is detached or the conn_id is in use."""
         if self.tunnels.get(entry.tunnel_id) is not entry:
             raise KeyError(f"tunnel {entry.tunnel_id} is gone")
         key = (entry.tunnel_id, route.conn_id)
@@ -151,9 +146,12 @@ class Registry:
         self._routes += 1
         self.counters.routes_opened += 1
 
-    def drop(self, entry: TunnelEntry, route: Route, closed: Closed, keep: bool, now: float) -> bool:
-        """End a route; false if it had ended already. ``keep``: the consumer may still take what waits."""
-        if not route.finish(closed, keep):
+    def drop(self, entry: TunnelEntry, route: Route, closed: Closed, keep_inbound: bool, now: float) -> bool:
+        """End a route and queue its cleanup. Return False if it had already ended.
+
+        With `keep_inbound`, the consumer can still read the payloads that are buffered.
+        """
+        if not route.finish(closed, keep_inbound):
             return False
         if entry.routes.pop(route.conn_id, None) is not None:
             self._routes -= 1
@@ -166,38 +164,38 @@ class Registry:
         return True
 
     def detach(self, entry: TunnelEntry, closed: Closed, now: float) -> None:
-        """A tunnel is gone: every route bound to it ends with ``closed``; idempotent."""
+        """Unregister a tunnel and end all of its routes with `closed`. Idempotent."""
         self.tunnels.pop(entry.tunnel_id, None)
         for route in list(entry.routes.values()):
             self.drop(entry, route, closed, True, now)
 
-    async def _clean(self) -> None:
+    async def _run_cleanup(self) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()
             while self._cleanups:
                 async with self.binding_lock:
-                    batch = [self._cleanups[i] for i in range(min(_BATCH, len(self._cleanups)))]
+                    batch = [self._cleanups[i] for i in range(min(_CLEANUP_BATCH, len(self._cleanups)))]
                     for route, _ in batch:
                         self.bindings.pop((route.tunnel_id, route.conn_id), None)
                 for _ in batch:
-                    self._clean_one(*self._cleanups.popleft())
+                    self._clean_route(*self._cleanups.popleft())
                 await asyncio.sleep(0)
 
-    def _clean_one(self, route: Route, closed: Closed) -> None:
+    def _clean_route(self, route: Route, closed: Closed) -> None:
         self.bindings.pop((route.tunnel_id, route.conn_id), None)
         if route.on_closed is not None:
-            call_user(self.counters, route.on_closed, route, closed)
+            run_callback(self.counters, route.on_closed, route, closed)
         route.permit.release()
 
     def _return_permit(self) -> None:
         self._permits -= 1
         if not self._permits:
-            self._rest.set()
+            self._idle.set()
 
 
-def call_user(counters: Counters, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> bool:
-    """Run a callback of the user; its exception is logged and counted, never a tunnel's end. True if it returned."""
+def run_callback(counters: Counters, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> bool:
+    """Call an application callback. If it raises, log and count the error and return False."""
     try:
         function(*args, **kwargs)
     except Exception:

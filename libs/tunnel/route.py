@@ -1,14 +1,14 @@
-"""A route: one exchange on a tunnel, the same object at either end.
+"""A route: the bidirectional stream of payloads for one request on a tunnel.
 
-Inbound payloads wait in a bounded, merging channel for one consumer: a task that waits (``receive``, or ``async for``),
-or a listener that is called (``listen``), which costs a fraction where many routes get little each. Outbound there are
-three ways, by what a full command channel should mean: ``try_send`` refuses (an offer goes to the next
-candidate), ``send`` waits with a deadline, ``post`` never refuses and never waits (a worker's deltas): it keeps and
-merges payloads within the route's own bounds, past which the route alone is dropped with RESOURCE_EXHAUSTED.
+A route has one consumer. It is either a task (`receive` or `async for`) or a callback (`listen`), which is cheaper when
+many routes each get small payloads. The three send methods differ in how they handle a full send queue:
 
-A route ends once, for one reason: closed here, closed by the peer, dropped for congestion, or lost with its tunnel.
-What was received before a close by the peer or a loss can still be consumed; then ``receive`` raises
-RouteClosedError. ``async for`` ends quietly after DONE only, so a cut stream never looks like a finished one.
+- `try_send` raises, so that the caller can use another tunnel.
+- `send` waits, with a timeout.
+- `post` buffers and merges on the route, and drops the route if that buffer overflows. Token streams use it.
+
+Payloads that arrived before the peer closed the route, or before the tunnel was lost, can still be read. `async for`
+ends normally only for the reason DONE, so a truncated stream never looks complete.
 """
 
 import asyncio
@@ -16,18 +16,18 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Protocol, Self
 
-from .channel import Channel, Merge, Put
+from .channel import Channel, Merge, PutResult
 from .config import ChannelLimits
 from .errors import ChannelFullError, Closed, CloseReason, RouteClosedError, TunnelClosedError
-from .writer import Sent, Writer
+from .writer import Receipt, Writer
 
 OnClosed = Callable[["Route", Closed], None]
-# Given what has come, oldest first; nothing once the route has ended and all of it was given.
+# Receives the buffered payloads, oldest first. A final call with an empty list signals the end of the route.
 Listener = Callable[[list[bytes]], None]
 
 
-class Owner(Protocol):
-    """What a route asks of its tunnel."""
+class RouteOwner(Protocol):
+    """The part of `Tunnel` that a route uses."""
 
     @property
     def tunnel_id(self) -> int: ...
@@ -39,13 +39,13 @@ class Owner(Protocol):
 
     def end_route(self, route: "Route", closed: Closed) -> None: ...
 
-    def ring(self, route: "Route") -> None:
-        """Call ``route.hear`` in the loop's next turn, with all others that rang."""
+    def schedule_listener(self, route: "Route") -> None:
+        """Call `route.run_listener` in the next event loop iteration."""
         ...
 
 
 class Permit:
-    """One unit of cleanup capacity, held from the lease of a route until its cleanup is done."""
+    """A slot in the registry's cleanup queue, held from a route's creation until its cleanup is done."""
 
     __slots__ = ("_release",)
 
@@ -53,50 +53,46 @@ class Permit:
         self._release: Callable[[], None] | None = release
 
     def release(self) -> None:
-        """Give the unit back; idempotent."""
+        """Return the slot. Idempotent."""
         if self._release is not None:
             release, self._release = self._release, None
             release()
 
 
 class Route:
-    """See the module. Created by ``Tunnel.open`` or handed to the accept handler; one consumer, many senders."""
+    """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
-    __slots__ = (
-        "_first", "_listener", "_owner", "_rung", "_waiter", "closed", "conn_id", "inbound", "on_closed", "outbound",
-        "permit",
-    )  # fmt: skip
+    __slots__ = ("_first_receipt", "_listener", "_listener_scheduled", "_owner", "_waiter", "closed", "conn_id", "inbound", "on_closed", "outbound", "permit")
 
     def __init__(
-        self, conn_id: int, owner: Owner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit
+        self, conn_id: int, owner: RouteOwner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit
     ) -> None:
         self.conn_id = conn_id
         self._owner = owner
         self._waiter: asyncio.Future[None] | None = None
         self._listener: Listener | None = None
-        # The listener's turn is on its way.
-        self._rung = False
-        self._first = Sent()
+        self._listener_scheduled = False
+        self._first_receipt = Receipt()
         self.inbound = Channel(limits, merge, max_payload)
         self.outbound = Channel(limits, merge, max_payload)
         self.permit = permit
-        # How it ended; None while open.
+        # None while the route is open.
         self.closed: Closed | None = None
-        # Called exactly once, from the registry's cleanup task, whatever the end. Set it before the first await.
+        # Called exactly once by the registry's cleanup task. It must be set before the owner first awaits.
         self.on_closed: OnClosed | None = None
 
     @property
     def tunnel_id(self) -> int:
-        """The tunnel this route is bound to, for life."""
+        """The id of the tunnel that carries this route. It never changes."""
         return self._owner.tunnel_id
 
     @property
     def first_delivered(self) -> bool:
-        """Whether the peer has acknowledged the payload that opened this route: a lost offer from a delivered one."""
-        return self._owner.writer.delivered(self._first)
+        """Whether the peer acknowledged the payload that opened this route."""
+        return self._owner.writer.delivered(self._first_receipt)
 
     def try_send(self, payload: bytes) -> None:
-        """Send now or not at all. Raises ChannelFullError, PayloadTooLargeError, RouteClosedError."""
+        """Queue a payload without waiting. Raises ChannelFullError, PayloadTooLargeError or RouteClosedError."""
         if self.closed is not None:
             raise RouteClosedError(self.conn_id, self.closed)
         try:
@@ -105,63 +101,68 @@ class Route:
             raise RouteClosedError(self.conn_id, error.closed) from None
 
     def send_first(self, payload: bytes) -> None:
-        """Like ``try_send``, for the payload that opens the route; a closed tunnel raises TunnelClosedError."""
-        self._owner.writer.try_send(self.conn_id, payload, self._first)
+        """Queue the opening payload and track its delivery. Called only by the tunnel."""
+        self._owner.writer.try_send(self.conn_id, payload, self._first_receipt)
 
     async def send(self, payload: bytes, timeout_s: float) -> None:
-        """Send, waiting for room. Raises TimeoutError, PayloadTooLargeError, RouteClosedError."""
+        """Queue a payload, waiting for room. Raises TimeoutError, PayloadTooLargeError or RouteClosedError."""
         try:
             self.try_send(payload)
         except ChannelFullError:
             await self._send_later(payload, timeout_s)
 
     def post(self, payload: bytes) -> None:
-        """Send without waiting and without being refused, merging under pressure: this route pays for its slow peer.
+        """Queue a payload, or buffer it on this route if the tunnel's send queue is full.
 
-        Raises PayloadTooLargeError, or RouteClosedError: with RESOURCE_EXHAUSTED when this payload was one too many.
+        Raises:
+            PayloadTooLargeError: If the payload does not fit in a frame.
+            RouteClosedError: If the route has ended, or is dropped now because its buffer overflowed.
         """
         try:
             self.try_send(payload)
             return
         except ChannelFullError:
             put = self.outbound.put(payload, self._owner.now())
-        if put is Put.OVERFLOW or put is Put.EXPIRED:
+        if put is PutResult.OVERFLOW or put is PutResult.EXPIRED:
             closed = Closed(CloseReason.RESOURCE_EXHAUSTED, f"outbound channel: {put.name.lower()}")
             self._owner.end_route(self, closed)
             raise RouteClosedError(self.conn_id, closed)
         self._owner.writer.add_backlog(self)
 
     async def receive(self, timeout_s: float | None = None) -> bytes:
-        """The next payload.
+        """Return the next payload. Even without a timeout, the wait ends if the tunnel loses its peer.
 
-        Raises RouteClosedError once the route has ended and nothing waits, TimeoutError past the deadline. Without a
-        deadline the wait ends with the route at the latest, whose tunnel watches its peer.
+        Raises:
+            RouteClosedError: If the route has ended and its buffer is empty.
+            TimeoutError: If no payload arrives within `timeout_s`.
         """
         inbound = self.inbound
         while not len(inbound):
-            await self._arrival(timeout_s)
+            await self._wait_for_payload(timeout_s)
         return inbound.take()
 
     def listen(self, listener: Listener) -> None:
-        """Call ``listener`` with all that has come, in the turn after it came, instead of waking a task.
+        """Deliver payloads to a callback instead of a task.
 
-        It is the same turn for all routes of the tunnel, so that the lanes of a frame cost one wake-up. The listener
-        must return at once; one that raises ends the route with CANCELLED. It is called no more after ``stop_listening``, or once
-        it was given nothing, for then the route has ended.
+        All listeners of a tunnel run in one event loop callback, so a frame with tokens for many requests costs one
+        wake-up. The listener must not block. If it raises, the route is closed with CANCELLED.
+
+        Raises:
+            RuntimeError: If the route already has a consumer.
         """
         if self._listener is not None or (self._waiter is not None and not self._waiter.done()):
-            raise RuntimeError(f"route {self.conn_id} has a consumer already")
+            raise RuntimeError(f"route {self.conn_id} already has a consumer")
         self._listener = listener
         if len(self.inbound) or self.closed is not None:
             self._wake()
 
     def stop_listening(self) -> None:
-        """Call the listener no more; what waits and what comes is for ``receive`` again. Idempotent."""
+        """Remove the listener, so that `receive` can be used again. Idempotent."""
         self._listener = None
 
-    def hear(self) -> None:
-        """Tunnel only: the listener's turn."""
-        self._rung = False
+    def run_listener(self) -> None:
+        """Pass the buffered payloads, and then the end of the route, to the listener. Called only by the tunnel."""
+        self._listener_scheduled = False
         listener = self._listener
         if listener is None:
             return
@@ -173,7 +174,7 @@ class Route:
             listener([])
 
     def close(self, reason: CloseReason = CloseReason.DONE, detail: str = "") -> None:
-        """End the route here and tell the peer, behind everything sent before; idempotent."""
+        """Close the route and notify the peer. With DONE, all earlier payloads are sent first. Idempotent."""
         if self.closed is None:
             self._owner.end_route(self, Closed(reason, detail))
 
@@ -196,20 +197,20 @@ class Route:
     ) -> None:
         self.close(CloseReason.DONE if error is None else CloseReason.CANCELLED)
 
-    def deliver(self, payload: bytes, now: float) -> Put:
-        """Reader only: store an inbound payload without waiting."""
+    def deliver(self, payload: bytes, now: float) -> PutResult:
+        """Buffer a received payload without waiting. Called only by the tunnel's reader."""
         put = self.inbound.put(payload, now)
-        # One wake-up, whatever comes until the consumer has its turn.
-        if self._waiter is not None or (self._listener is not None and not self._rung):
+        # Wake the consumer only once, however many payloads arrive before it runs.
+        if self._waiter is not None or (self._listener is not None and not self._listener_scheduled):
             self._wake()
         return put
 
-    def finish(self, closed: Closed, keep: bool) -> bool:
-        """Registry only: mark the end, once; what waits inbound is kept for the consumer if ``keep``."""
+    def finish(self, closed: Closed, keep_inbound: bool) -> bool:
+        """Mark the route as ended, or return False if it already has. Called only by the registry."""
         if self.closed is not None:
             return False
         self.closed = closed
-        if not keep:
+        if not keep_inbound:
             self.inbound.clear()
         self.outbound.clear()
         self._wake()
@@ -228,24 +229,24 @@ class Route:
         waiter, self._waiter = self._waiter, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
-        elif self._listener is not None and not self._rung:
-            self._rung = True
-            self._owner.ring(self)
+        elif self._listener is not None and not self._listener_scheduled:
+            self._listener_scheduled = True
+            self._owner.schedule_listener(self)
 
-    def _arrival(self, timeout_s: float | None) -> asyncio.Future[None]:
-        """To be awaited: something comes, or the route ends. A plain future, for this is once per payload."""
+    def _wait_for_payload(self, timeout_s: float | None) -> asyncio.Future[None]:
+        """Return a future that completes when a payload arrives or the route ends."""
         if self.closed is not None:
             raise RouteClosedError(self.conn_id, self.closed)
         if self._listener is not None or (self._waiter is not None and not self._waiter.done()):
-            raise RuntimeError(f"route {self.conn_id} has a consumer already")
+            raise RuntimeError(f"route {self.conn_id} already has a consumer")
         loop = asyncio.get_running_loop()
         self._waiter = waiter = loop.create_future()
         if timeout_s is not None:
-            # asyncio.timeout costs more than the rest of the wait.
+            # A timer handle is much cheaper than `asyncio.timeout`.
             expiry = loop.call_later(timeout_s, self._expire, waiter)
             waiter.add_done_callback(lambda _waiter: expiry.cancel())
         return waiter
 
     def _expire(self, waiter: asyncio.Future[None]) -> None:
         if not waiter.done():
-            waiter.set_exception(TimeoutError(f"nothing came on route {self.conn_id} within the deadline"))
+            waiter.set_exception(TimeoutError(f"timed out waiting for a payload on route {self.conn_id}"))

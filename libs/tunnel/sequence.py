@@ -1,8 +1,7 @@
-"""Per-direction state of a tunnel: sequence numbers, acknowledgements, the unacknowledged window. No I/O, no clock.
+"""Sequence numbers, acknowledgements and the send window for one direction of a tunnel.
 
-Every frame of a direction, of every kind, takes one number; the first is 1. Data and close frames occupy the window
-until acknowledged; acknowledgements, pings and pongs do not (an acknowledgement is never acknowledged), so a full
-window can always be reopened.
+Frames of every kind are numbered consecutively from 1. Only data and close frames occupy the window until they are
+acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock.
 """
 
 from collections import deque
@@ -11,54 +10,51 @@ from .errors import CorruptFrameError, ProtocolError
 
 
 class SendWindow:
-    """Numbers outbound frames and knows which of them the peer has seen."""
+    """Numbers outgoing frames and limits how many are unacknowledged."""
 
-    __slots__ = ("_max_bytes", "_max_frames", "_next", "_unacked", "acked", "unacked_bytes")
+    __slots__ = ("_max_bytes", "_max_frames", "_next_seq", "_unacked", "acked", "unacked_bytes")
 
     def __init__(self, max_frames: int, max_bytes: int) -> None:
         self._max_frames = max_frames
         self._max_bytes = max_bytes
-        self._next = 1
+        self._next_seq = 1
         self._unacked: deque[tuple[int, int]] = deque()
         self.acked = 0
         self.unacked_bytes = 0
 
     def resize(self, max_frames: int, max_bytes: int) -> None:
-        """Other bounds from here on; what is over them waits to be acknowledged."""
+        """Change the limits. Frames that were already sent are not affected."""
         self._max_frames, self._max_bytes = max_frames, max_bytes
 
     @property
     def unacked_frames(self) -> int:
-        """Data and close frames sent and not acknowledged."""
+        """The number of data and close frames that the peer has not acknowledged."""
         return len(self._unacked)
 
     @property
     def last_sent(self) -> int:
-        """The last number given out; 0 before the first."""
-        return self._next - 1
+        """The last sequence number that was allocated, or 0."""
+        return self._next_seq - 1
 
     def has_room(self) -> bool:
-        """Whether one more data or close frame may be sent. The byte bound may be exceeded by that one frame."""
+        """Return whether another data or close frame may be sent. That frame may exceed the byte limit."""
         return len(self._unacked) < self._max_frames and self.unacked_bytes < self._max_bytes
 
     def take(self) -> int:
-        """The next sequence number."""
-        seq = self._next
-        self._next = seq + 1
+        """Allocate the next sequence number."""
+        seq = self._next_seq
+        self._next_seq = seq + 1
         return seq
 
     def hold(self, seq: int, size: int) -> None:
-        """Count a data or close frame of ``size`` bytes as unacknowledged."""
+        """Count a data or close frame of `size` bytes as unacknowledged."""
         self._unacked.append((seq, size))
         self.unacked_bytes += size
 
     def on_ack(self, seq: int) -> None:
-        """The peer has seen everything up to ``seq``.
-
-        Raises ProtocolError if that was never sent or takes back an earlier acknowledgement.
-        """
-        if seq >= self._next or seq < self.acked:
-            raise ProtocolError(f"acknowledgement of {seq} outside [{self.acked}, {self._next - 1}]")
+        """Release all frames up to `seq`. Raises ProtocolError if it was never sent or precedes the last ack."""
+        if seq >= self._next_seq or seq < self.acked:
+            raise ProtocolError(f"acknowledgement of {seq} outside [{self.acked}, {self._next_seq - 1}]")
         self.acked = seq
         unacked = self._unacked
         while unacked and unacked[0][0] <= seq:
@@ -66,7 +62,7 @@ class SendWindow:
 
 
 class ReceiveSequence:
-    """Demands exactly the next number, and says when an acknowledgement is due."""
+    """Checks that incoming frames are consecutive and decides when to acknowledge them."""
 
     __slots__ = ("ack_every", "acked", "last", "unacked")
 
@@ -74,23 +70,23 @@ class ReceiveSequence:
         self.ack_every = ack_every
         self.last = 0
         self.acked = 0
-        # Data and close frames seen since the last acknowledgement.
+        # The number of data and close frames received since the last acknowledgement.
         self.unacked = 0
 
     def accept(self, seq: int) -> None:
-        """Raises CorruptFrameError unless ``seq`` follows the last one directly."""
+        """Record a frame's number. Raises CorruptFrameError on a gap or a replay."""
         if seq != self.last + 1:
             kind = "gap" if seq > self.last else "replay"
             raise CorruptFrameError(kind, f"sequence {seq} after {self.last}")
         self.last = seq
 
     def needs_ack(self) -> bool:
-        """Count one data or close frame; true when an acknowledgement must not wait any longer."""
+        """Count one data or close frame. Return True if an acknowledgement is due immediately."""
         self.unacked += 1
         return self.unacked >= self.ack_every
 
     def take_ack(self) -> int:
-        """The number to acknowledge now."""
+        """Return the number to acknowledge, and reset the count of unacknowledged frames."""
         self.unacked = 0
         self.acked = self.last
         return self.last

@@ -1,12 +1,11 @@
-"""A tunnel: one live stream to one peer, carrying the traffic of many short-lived routes. The same class at either
-end.
+"""A tunnel: one long-lived stream to a peer that carries many short-lived routes, one per request.
 
-Three tasks, owned by ``run``: the reader, the writer, and the keeper (pings, stalls, congestion that lasts). The
-first of them to find the end records it; then what is owed is said (one close frame, with a deadline), the stream is
-given up and every route bound here ends, each exactly once. Cancelling ``run`` does the same at once and says
-nothing.
+Both ends use this class. The dialing end opens routes with increasing ids (`conn_id`), and the accepting end treats a
+payload with a new highest id as a new route.
 
-The dialing end opens routes; the accepting end takes an item on a conn_id above every one seen before as a new route.
+`Tunnel.run` owns three tasks: the reader, the writer, and a monitor that pings the peer and drops congested routes.
+When the tunnel ends, it sends a close frame if it can, releases the stream and ends every route exactly once.
+Cancelling `run` does the same without the close frame.
 """
 
 import asyncio
@@ -30,39 +29,37 @@ from .errors import (
     TooManyRoutesError,
     TunnelClosedError,
 )
-from .frames import CONTROL, Verify, encode_close, encode_u64, payload_limit, verify_checksum
+from .frames import CONTROL, encode_close, encode_u64, payload_limit
 from .health import Health
 from .reader import Reader
-from .registry import Registry, TunnelEntry, call_user
+from .registry import Registry, TunnelEntry, run_callback
 from .route import OnClosed, Route
 from .writer import Writer
 
 
 class Side(enum.Enum):
-    """Which end this is: only the dialing end allocates conn_ids."""
+    """The end of a tunnel. Only the dialing end opens routes."""
 
     DIALING = "dialing"
     ACCEPTING = "accepting"
 
 
-def _hear_all(rung: list[Route]) -> None:
-    """From the last to the first; what is left when a listener fails ends with its route."""
-    while rung:
-        rung[-1].hear()
-        rung.pop()
 
 
 def _ignore_control(_tunnel: "Tunnel", _payload: bytes) -> None:
-    """For ends that have no control messages."""
+    """Discard a control message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """What is particular to the tunnel's user. All are called on the event loop and must return at once.
+    """The application's callbacks. They run on the event loop and must not block.
 
-    ``accept`` gets each new route with its first payload (accepting side; None refuses all). ``on_control`` gets data
-    for conn_id 0. ``on_route_dropped`` is told of routes dropped here for congestion, before their ``on_closed``.
-    ``on_tunnel_lost`` is told once how the tunnel ended, whatever the end.
+    Attributes:
+        merge: Combines two adjacent payloads of a congested route.
+        accept: Receives each new route and its first payload on the accepting end. None refuses all routes.
+        on_control: Receives messages that belong to no route, such as heartbeats.
+        on_route_dropped: Receives the id of a route that this end dropped for congestion, before its `on_closed`.
+        on_tunnel_lost: Called exactly once when the tunnel ends, for any reason.
     """
 
     merge: Merge = never_merge
@@ -73,7 +70,7 @@ class Handlers:
 
 
 class Tunnel:
-    """See the module. ``verify`` and ``clock`` (monotonic seconds) are injectable for tests."""
+    """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds."""
 
     def __init__(
         self,
@@ -83,7 +80,6 @@ class Tunnel:
         handlers: Handlers,
         config: TunnelConfig | None = None,
         *,
-        verify: Verify = verify_checksum,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.config = config if config is not None else TunnelConfig()
@@ -97,56 +93,61 @@ class Tunnel:
         self._random = random.Random()  # noqa: S311 - jitter and nonces, not secrets
         self.entry: TunnelEntry = registry.new_entry(clock())
         self.writer = Writer(carrier, self.config, self._counters, self.health, clock)
-        self._reader = Reader(carrier, self.config, self._counters, self.health, self.entry, self.writer, self, verify)
-        self._highest = 0
+        self._reader = Reader(carrier, self.config, self._counters, self.health, self.entry, self.writer, self)
+        self._highest_conn_id = 0
         self._closed: Closed | None = None
         self._running = False
         self._stop = asyncio.Event()
-        self._up = asyncio.Event()
+        self._connected = asyncio.Event()
         self._ack_timer: asyncio.TimerHandle | None = None
-        self._rung: list[Route] = []
+        self._routes_to_notify: list[Route] = []
 
     @property
     def tunnel_id(self) -> int:
-        """Unique in this process, never reused."""
+        """An id that is never reused within the registry."""
         return self.entry.tunnel_id
 
     @property
     def peer(self) -> str:
-        """The other end's address, for people."""
+        """The peer's address, for logs."""
         return self._carrier.peer
 
     @property
     def closed(self) -> Closed | None:
-        """How the tunnel ended, or None while it lives."""
+        """How the tunnel ended, or None while it is open."""
         return self._closed
 
     @property
     def routes(self) -> int:
-        """Open routes."""
+        """The number of open routes."""
         return len(self.entry.routes)
 
     async def ready(self, timeout_s: float) -> None:
-        """Wait for the first frame of the peer, the pong to our first ping: connected, and somebody reads.
+        """Wait for the peer's first frame, while `run` executes in another task.
 
-        Raises TimeoutError or TunnelClosedError. ``run`` must be running in another task.
+        Raises:
+            TimeoutError: If no frame arrives in time.
+            TunnelClosedError: If the tunnel has ended.
         """
         async with asyncio.timeout(timeout_s):
-            await self._up.wait()
+            await self._connected.wait()
         if self._closed is not None:
             raise TunnelClosedError(self._closed)
 
     async def open(self, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
-        """Dialing side: bind a new route to this tunnel and send its first payload.
+        """Open a route from the dialing end and queue its first payload. No route exists if this raises.
 
-        Suspends only while someone else holds the binding lock. Raises ChannelFullError, PayloadTooLargeError,
-        TooManyRoutesError or TunnelClosedError; then nothing was bound.
+        Raises:
+            ChannelFullError: If the send queue is full.
+            PayloadTooLargeError: If the payload does not fit in a frame.
+            TooManyRoutesError: If the registry's limit is reached.
+            TunnelClosedError: If the tunnel is not running.
         """
         async with self._registry.binding_lock:
             return self.open_locked(first_payload, on_closed)
 
     def open_locked(self, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
-        """``open`` for a caller that holds the registry's binding lock."""
+        """Do the same as `open`, for a caller that already holds the registry's binding lock."""
         if self.side is not Side.DIALING:
             raise RuntimeError("only the dialing side opens routes")
         if self._closed is not None or not self._running:
@@ -162,23 +163,24 @@ class Tunnel:
         return route
 
     def try_control(self, payload: bytes) -> None:
-        """Send a control message (conn_id 0). Raises ChannelFullError, PayloadTooLargeError, TunnelClosedError."""
+        """Queue a control message. Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError."""
         self.writer.try_send(CONTROL, payload)
 
     def close(self, reason: CloseReason = CloseReason.SHUTDOWN, detail: str = "") -> None:
-        """End the tunnel in order: what was accepted for sending goes out first. Idempotent; ``run`` returns."""
+        """Start closing the tunnel. Queued payloads are sent first unless `reason` is a failure. Idempotent."""
         self._end(Closed(reason, detail))
 
     def reconfigure(self, config: TunnelConfig) -> None:
-        """Other timings and bounds from here on; routes that are open keep the bounds of their channels.
+        """Apply new settings. Open routes keep their buffer limits.
 
-        Raises ValueError for other frame limits: those hold for both ends.
+        Raises:
+            ValueError: If the frame limits differ, because both ends must agree on them.
         """
         before = self.config
         if (config.max_frame_bytes, config.max_items) != (before.max_frame_bytes, before.max_items):
             raise ValueError(
-                f"frame limits of a live tunnel stay {before.max_frame_bytes} bytes and {before.max_items} items:"
-                f" not {config.max_frame_bytes} and {config.max_items}; they apply to new tunnels"
+                f"cannot change the frame limits of a live tunnel from {before.max_frame_bytes} bytes and"
+                f" {before.max_items} items to {config.max_frame_bytes} and {config.max_items}: open a new tunnel"
             )
         self.config = config
         self.health.reconfigure(config.health)
@@ -186,7 +188,7 @@ class Tunnel:
         self._reader.reconfigure(config)
 
     async def run(self) -> Closed:
-        """Live until the end; how it ended. Call once. After an early ``close`` it only sends the close reason."""
+        """Run the tunnel, once, and return how it ended. After an early `close`, this only sends the reason."""
         if self._running:
             raise RuntimeError("a tunnel runs once")
         self._running = True
@@ -197,39 +199,39 @@ class Tunnel:
                 name = f"tunnel-{self.tunnel_id}"
                 reader = group.create_task(self._read(), name=f"{name}-reader")
                 writer = group.create_task(self._write(), name=f"{name}-writer")
-                keeper = group.create_task(self._keep(), name=f"{name}-keeper")
+                monitor = group.create_task(self._monitor(), name=f"{name}-monitor")
                 await self._stop.wait()
-                await self._part(reader, writer)
-                for task in (reader, writer, keeper):
+                await self._close_gracefully(reader, writer)
+                for task in (reader, writer, monitor):
                     task.cancel()
         finally:
             closed = self._finish()
         return closed
 
-    # What the reader and the routes ask of their tunnel.
+    # --- Called by the reader and by routes ---
 
     def accept(self, conn_id: int, payload: bytes) -> bool:
-        """An item for a conn_id without a route: a new route, if this end takes it."""
+        """Create a route for a payload with a new conn_id. Return False if the id is not acceptable here."""
         handler = self._handlers.accept
-        if handler is None or self.side is not Side.ACCEPTING or conn_id <= self._highest or self._closed is not None:
+        if handler is None or self.side is not Side.ACCEPTING or conn_id <= self._highest_conn_id or self._closed is not None:
             return False
-        self._highest = conn_id
+        self._highest_conn_id = conn_id
         try:
             route = self._new_route(conn_id)
         except TooManyRoutesError as error:
             self._reader.refuse(conn_id, CloseReason.RESOURCE_EXHAUSTED, str(error))
             return True
         self._registry.bind(self.entry, route)
-        if not call_user(self._counters, handler, route, payload):
+        if not run_callback(self._counters, handler, route, payload):
             self.end_route(route, Closed(CloseReason.CANCELLED, "the accept handler failed"))
         return True
 
     def control(self, payload: bytes) -> None:
-        """Data for conn_id 0."""
-        call_user(self._counters, self._handlers.on_control, self, payload)
+        """Pass a control message to the application."""
+        run_callback(self._counters, self._handlers.on_control, self, payload)
 
     def end_route(self, route: Route, closed: Closed) -> None:
-        """End one route for whatever reason, telling the peer unless it told us; idempotent."""
+        """End a route, and notify the peer unless the peer closed it. Idempotent."""
         if route.closed is not None:
             return
         if closed.by_peer or closed.reason is not CloseReason.DONE:
@@ -240,32 +242,31 @@ class Tunnel:
         self._registry.drop(self.entry, route, closed, closed.by_peer, self.now())
         dropped = self._handlers.on_route_dropped
         if closed.reason is CloseReason.RESOURCE_EXHAUSTED and not closed.by_peer and dropped is not None:
-            call_user(self._counters, dropped, route.conn_id, closed.reason)
+            run_callback(self._counters, dropped, route.conn_id, closed.reason)
 
-    def ring(self, route: Route) -> None:
-        """The route's listener has something to hear: in the next turn, with all others that rang."""
-        self._rung.append(route)
-        if len(self._rung) == 1:
-            asyncio.get_running_loop().call_soon(self._answer)
+    def schedule_listener(self, route: Route) -> None:
+        """Run the route's listener in the next event loop iteration, in one batch with those of other routes."""
+        self._routes_to_notify.append(route)
+        if len(self._routes_to_notify) == 1:
+            asyncio.get_running_loop().call_soon(self._run_listeners)
 
-    def schedule_ack(self, at_once: bool) -> None:
-        """A data or close frame came in: acknowledge now, or within the delay."""
-        if at_once:
+    def schedule_ack(self, immediately: bool) -> None:
+        """Acknowledge the received frames, either immediately or within `ack_delay_s`."""
+        if immediately:
             self.writer.ack(self._reader.sequence.take_ack)
         elif self._ack_timer is None:
-            self._ack_timer = asyncio.get_running_loop().call_later(self.config.ack_delay_s, self._ack_late)
+            self._ack_timer = asyncio.get_running_loop().call_later(self.config.ack_delay_s, self._send_delayed_ack)
 
-    # The tunnel's own.
+    # --- Internals ---
 
-    def _answer(self) -> None:
-        rung, self._rung = self._rung, []
-        rung.reverse()
-        while not call_user(self._counters, _hear_all, rung):
-            failed = rung.pop()
-            failed.stop_listening()
-            self.end_route(failed, Closed(CloseReason.CANCELLED, "the listener failed"))
+    def _run_listeners(self) -> None:
+        routes, self._routes_to_notify = self._routes_to_notify, []
+        for route in routes:
+            if not run_callback(self._counters, route.run_listener):
+                route.stop_listening()
+                self.end_route(route, Closed(CloseReason.CANCELLED, "the listener failed"))
 
-    def _ack_late(self) -> None:
+    def _send_delayed_ack(self) -> None:
         self._ack_timer = None
         if self._reader.sequence.unacked:
             self.writer.ack(self._reader.sequence.take_ack)
@@ -279,14 +280,14 @@ class Tunnel:
         if self._closed is not None:
             return
         self._closed = closed
-        # From here on nothing is taken for sending; the peer is told unless it knows, or is gone.
-        say = not closed.by_peer and closed.reason is not CloseReason.PEER_LOST
-        self.writer.end(closed, flush=say and closed.reason in EXPECTED_ENDS, say=say)
+        # The writer accepts nothing more. It sends a close frame unless the peer closed first or is lost.
+        notify_peer = not closed.by_peer and closed.reason is not CloseReason.PEER_LOST
+        self.writer.end(closed, flush=notify_peer and closed.reason in EXPECTED_ENDS, notify_peer=notify_peer)
         self._stop.set()
-        self._up.set()
+        self._connected.set()
 
     async def _read(self) -> None:
-        self._reader.on_first_frame = self._up.set
+        self._reader.on_first_frame = self._connected.set
         try:
             self._end(await self._reader.run())
         except CorruptFrameError as error:
@@ -301,13 +302,14 @@ class Tunnel:
         try:
             await self.writer.run()
         except CarrierLostError as error:
-            # A peer that closed in order takes nothing more, and why may still be on its way to the reader.
+            # Writes also fail after the peer closed gracefully. Give the reader time to receive its reason.
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.config.goodbye_s):
+                async with asyncio.timeout(self.config.close_timeout_s):
                     await self._stop.wait()
             self._end(Closed(CloseReason.PEER_LOST, str(error)))
 
-    async def _keep(self) -> None:
+    async def _monitor(self) -> None:
+        """Periodically check the tunnel's health, drop congested routes and send pings."""
         now = next_ping = self.now()
         while True:
             config, limits = self.config, self.config.health
@@ -327,7 +329,7 @@ class Tunnel:
                 return
             for reason in self.health.reasons - before:
                 self._counters.degraded[reason] += 1
-            self._sweep(now)
+            self._drop_congested_routes(now)
             if now >= next_ping and not self.health.awaiting_pong:
                 nonce = encode_u64(self._random.getrandbits(64))
                 self.health.ping_sent(nonce, now)
@@ -337,26 +339,26 @@ class Tunnel:
             await asyncio.sleep(tick)
             woke = self.now()
             if woke - now > 2 * tick:
-                self.health.forgive(woke - now - tick)
+                self.health.discount_pause(woke - now - tick)
             now = woke
 
-    def _sweep(self, now: float) -> None:
-        """Drop the routes that stayed congested although nothing more came for them."""
-        late = [r for r in self.entry.routes.values() if r.inbound.expired(now) or r.outbound.expired(now)]
-        for route in late:
+    def _drop_congested_routes(self, now: float) -> None:
+        """Drop routes that have been congested for too long, even if no further payload arrives for them."""
+        expired = [route for route in self.entry.routes.values() if route.inbound.expired(now) or route.outbound.expired(now)]
+        for route in expired:
             side = "inbound" if route.inbound.expired(now) else "outbound"
             self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))
 
-    async def _part(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
-        """Wait until the goodbye is written and, where giving up could overtake it, the peer has ended too."""
+    async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
+        """Wait until the close frame is written and, if cancelling could discard it, until the peer ends the stream."""
         closed = self._closed
         assert closed is not None
         if closed.reason is CloseReason.PEER_LOST and not closed.by_peer:
             return
         try:
-            async with asyncio.timeout(self.config.goodbye_s):
+            async with asyncio.timeout(self.config.close_timeout_s):
                 await asyncio.wait({writer})
-                if not self._carrier.cancel_overtakes:
+                if not self._carrier.cancel_discards_writes:
                     return
                 await asyncio.wait({reader})
                 while await self._carrier.read() is not None:
@@ -376,5 +378,5 @@ class Tunnel:
         self._registry.detach(self.entry, closed, self.now())
         self._counters.tunnels_closed[closed.reason.label] += 1
         if self._handlers.on_tunnel_lost is not None:
-            call_user(self._counters, self._handlers.on_tunnel_lost, self, closed)
+            run_callback(self._counters, self._handlers.on_tunnel_lost, self, closed)
         return closed

@@ -1,13 +1,10 @@
-"""The sending half of a tunnel: a bounded command channel and the one task that writes.
+"""The sending task of a tunnel and its bounded send queue, the *command channel*.
 
-Whoever has something to send puts it into the command channel without waiting; the writer takes everything that waits
-and puts it into one frame, so the more there is to send, the fewer frames it costs. Data and close frames respect the
-unacknowledged window; acknowledgements, pings and pongs pass it, or two full windows would wait for each other.
+Senders enqueue payloads without waiting. The writer packs everything that is queued into one frame, so batches grow
+with load. Data and close frames wait for the send window; acknowledgements, pings and pongs do not.
 
-A route that must not be refused (``Route.post``) and finds the command channel full leaves its payloads in its own
-bounded, merging channel; the writer drains these routes, one payload each in turn, once the command channel is empty.
-
-A close follows everything its route has sent before it. It may pass data of other routes.
+If the queue is full, `Route.post` leaves payloads in the route's own buffer, its *backlog*. Once the queue is empty,
+the writer drains the backlogs round-robin. A route's close is always sent after its queued data.
 """
 
 import asyncio
@@ -25,19 +22,19 @@ from .health import Degraded, Health
 from .sequence import SendWindow
 
 _MAX_PONGS = 8
-# A member looked up by name costs as much as an item.
+# Enum member lookup is slow enough to matter once per frame.
 _DATA, _CLOSE = FrameKind.DATA, FrameKind.CLOSE
 
 
 class Backlogged(Protocol):
-    """A route with payloads that found the command channel full."""
+    """A route with payloads that did not fit in the command channel."""
 
     conn_id: int
     outbound: Channel
 
 
-class Sent:
-    """Follows one payload: ``seq`` is the number of the frame that carried it, 0 while it still waits."""
+class Receipt:
+    """Tracks the delivery of one payload. `seq` is the number of its frame, or 0 while it is queued."""
 
     __slots__ = ("seq",)
 
@@ -46,69 +43,66 @@ class Sent:
 
 
 class Writer:
-    """Owned by a tunnel; everything but ``run`` is non-blocking and called from the same event loop."""
+    """Batches the outgoing messages of one tunnel into frames and writes them to the carrier."""
 
     def __init__(
         self, carrier: Carrier, config: TunnelConfig, counters: Counters, health: Health, clock: Callable[[], float]
     ) -> None:
         self._carrier = carrier
         self._config = config
-        self._largest = payload_limit(config.max_frame_bytes)
+        self._max_payload = payload_limit(config.max_frame_bytes)
         self._counters = counters
         self._health = health
         self._clock = clock
-        # What `run` waits on while there is nothing to send; None while it is at work.
+        # The future that `run` awaits while there is nothing to send.
         self._idle: asyncio.Future[None] | None = None
         self._space = asyncio.Event()
         self._space.set()
         self._data: deque[Item] = deque()
         self._data_bytes = 0
-        # Positions in the command channel's history: a close may go once everything before it was taken.
-        self._queued = 0
-        self._taken = 0
-        # Of those that are followed, each with its position.
-        self._followed: deque[tuple[int, Sent]] = deque()
-        self._closes: deque[tuple[int, int, bytes]] = deque()
-        self._backlog: dict[Backlogged, None] = {}
+        # Running totals of payloads. A close is sent once all payloads enqueued before it are dequeued.
+        self._enqueued = 0
+        self._dequeued = 0
+        # Pending receipts, each with the position of its payload.
+        self._receipts: deque[tuple[int, Receipt]] = deque()
+        self._closes: deque[tuple[int, int, bytes]] = deque()  # (position, conn_id, payload)
+        self._backlog: dict[Backlogged, None] = {}  # Used as an ordered set.
         self._pongs: deque[bytes] = deque()
         self._ping: bytes | None = None
         self._ack: Callable[[], int] | None = None
         self._ending: Closed | None = None
         self._flush = False
-        self._say = False
+        self._notify_peer = False
         self.window = SendWindow(config.window_frames, config.window_bytes)
-        # When the send in progress began; None between sends.
+        # The start time of the write in progress, or None.
         self.write_started: float | None = None
 
     def reconfigure(self, config: TunnelConfig) -> None:
-        """Other bounds from here on; what waits already stays."""
+        """Apply new limits. Queued payloads are kept."""
         self._config = config
-        self._largest = payload_limit(config.max_frame_bytes)
+        self._max_payload = payload_limit(config.max_frame_bytes)
         self.window.resize(config.window_frames, config.window_bytes)
         self._wake()
 
     @property
     def waiting_items(self) -> int:
-        """Payloads in the command channel: outstanding work, for selection."""
+        """The number of payloads in the command channel."""
         return len(self._data)
 
     @property
     def waiting_bytes(self) -> int:
-        """Their bytes."""
+        """The total size of the payloads in the command channel."""
         return self._data_bytes
 
-    def delivered(self, sent: Sent) -> bool:
-        """Whether the peer has acknowledged the frame that carried this payload."""
-        return 0 < sent.seq <= self.window.acked
+    def delivered(self, receipt: Receipt) -> bool:
+        """Return whether the peer has acknowledged the receipt's payload."""
+        return 0 < receipt.seq <= self.window.acked
 
-    def try_send(self, conn_id: int, payload: bytes, sent: Sent | None = None) -> None:
-        """Put one payload into the command channel.
-
-        Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError; then nothing of it was taken.
-        """
+    def try_send(self, conn_id: int, payload: bytes, receipt: Receipt | None = None) -> None:
+        """Enqueue a payload. Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError."""
         config, data, size = self._config, self._data, len(payload)
-        if size > self._largest:
-            raise PayloadTooLargeError(size, self._largest)
+        if size > self._max_payload:
+            raise PayloadTooLargeError(size, self._max_payload)
         if self._ending is not None:
             raise TunnelClosedError(self._ending)
         if self._backlog or len(data) >= config.command_items or self._data_bytes + size > config.command_bytes:
@@ -117,95 +111,92 @@ class Writer:
             if self._health.mark(Degraded.CHANNEL_FULL):
                 self._counters.degraded[Degraded.CHANNEL_FULL] += 1
             raise ChannelFullError(len(data), self._data_bytes)
-        # As `_append`, which costs a call: this is once per payload.
+        # `_append` is inlined because this runs for every payload.
         data.append((conn_id, payload))
         self._data_bytes += size
-        self._queued += 1
-        if sent is not None:
-            self._followed.append((self._queued, sent))
+        self._enqueued += 1
+        if receipt is not None:
+            self._receipts.append((self._enqueued, receipt))
         if self._idle is not None:
             self._wake()
 
     async def wait_space(self) -> None:
-        """Wait until half of the command channel is free, or the tunnel ends; the caller sets the deadline.
+        """Wait until the command channel is half empty or the tunnel ends. The caller sets the timeout.
 
-        Half, so that who sends faster than the tunnel carries waits once in a while and not for each payload.
+        Waiting for half keeps a fast sender from being woken for every single free slot.
         """
         await self._space.wait()
 
     def add_backlog(self, route: Backlogged) -> None:
-        """Drain this route's outbound channel when there is room."""
+        """Schedule a route's outbound buffer to be drained when there is room."""
         self._backlog[route] = None
         self._wake()
 
     def send_close(self, conn_id: int, payload: bytes, route: Backlogged | None = None) -> None:
-        """Close a route behind everything it has sent. Bounded by the caller: one close per route or tombstone.
-
-        The backlog of ``route`` is moved in front of the close.
-        """
+        """Queue a close behind the route's data, including its backlog. The caller limits the number of closes."""
         if self._ending is not None:
             return
         if route is not None and route in self._backlog:
             del self._backlog[route]
             for waiting in route.outbound.take_all():
                 self._append(conn_id, waiting)
-        self._closes.append((self._queued, conn_id, payload))
+        self._closes.append((self._enqueued, conn_id, payload))
         self._wake()
 
     def drop_backlog(self, route: Backlogged) -> None:
-        """The route ends without what still waits."""
+        """Stop draining a route's outbound buffer."""
         self._backlog.pop(route, None)
 
     @property
     def waiting_closes(self) -> int:
-        """Closes not yet sent."""
+        """The number of queued closes."""
         return len(self._closes)
 
     def ack(self, take: Callable[[], int]) -> None:
-        """Acknowledge with the next frame; ``take`` yields the number at that time."""
+        """Queue an acknowledgement. `take` is called at send time, so that the latest number is used."""
         self._ack = take
         self._wake()
 
     def on_ack(self, seq: int) -> None:
-        """The peer has seen everything up to ``seq``. Raises ProtocolError."""
+        """Process the peer's acknowledgement. Raises ProtocolError if it is invalid."""
         self.window.on_ack(seq)
         self._wake()
 
     def ping(self, nonce: bytes) -> None:
-        """Send a ping with the next frame."""
+        """Queue a ping ahead of any data."""
         self._ping = nonce
         self._wake()
 
     def pong(self, nonce: bytes) -> None:
-        """Answer a ping. A peer that pings faster than it is answered loses the oldest answers."""
+        """Queue the answer to a ping. If the peer floods pings, the oldest answers are dropped."""
         if len(self._pongs) >= _MAX_PONGS:
             self._pongs.popleft()
         self._pongs.append(nonce)
         self._wake()
 
-    def end(self, closed: Closed, *, flush: bool, say: bool) -> None:
-        """Take nothing more; send what waits if ``flush``, close the tunnel at the peer if ``say``, and finish."""
+    def end(self, closed: Closed, *, flush: bool, notify_peer: bool) -> None:
+        """Stop accepting payloads. `run` sends the queue if `flush`, then a close if `notify_peer`, and returns."""
         if self._ending is None:
             self._ending = closed
             self._flush = flush
-            self._say = say
+            self._notify_peer = notify_peer
             self._space.set()
             self._wake()
 
     async def run(self) -> None:
-        """Write until ended. Raises CarrierLostError."""
+        """Write frames until `end` is called. Raises CarrierLostError if the stream breaks."""
         while True:
-            batch = self._next()
+            batch = self._next_frame()
             if batch is not None:
                 await self._write(*batch)
             elif self._ending is not None and not (self._flush and (self._data or self._closes or self._backlog)):
-                if self._say:
-                    goodbye = encode_close(self._ending.reason, self._ending.detail)
-                    await self._write(_CLOSE, [(CONTROL, goodbye)])
+                if self._notify_peer:
+                    payload = encode_close(self._ending.reason, self._ending.detail)
+                    await self._write(_CLOSE, [(CONTROL, payload)])
                 await self._carrier.finish()
                 return
             else:
-                # A plain future: an event's wait costs more than the rest of the turn.
+                # A plain future is much cheaper to await than an `asyncio.Event`.
                 self._idle = asyncio.get_running_loop().create_future()
                 try:
                     await self._idle
@@ -226,7 +217,8 @@ class Writer:
         counters.items_sent += len(items)
         counters.bytes_sent += len(data)
 
-    def _next(self) -> tuple[FrameKind, list[Item]] | None:
+    def _next_frame(self) -> tuple[FrameKind, list[Item]] | None:
+        """Dequeue the most urgent frame, or return None if nothing can be sent now."""
         if self._pongs:
             return FrameKind.PONG, [(CONTROL, self._pongs.popleft())]
         if self._ping is not None:
@@ -237,7 +229,7 @@ class Writer:
             return FrameKind.ACK, [(CONTROL, encode_u64(take()))]
         if (self._ending is not None and not self._flush) or not self.window.has_room():
             return None
-        if self._closes and self._closes[0][0] <= self._taken:
+        if self._closes and self._closes[0][0] <= self._dequeued:
             return _CLOSE, self._take_closes()
         if self._data or self._backlog:
             return _DATA, self._take_data()
@@ -247,7 +239,7 @@ class Writer:
         items: list[Item] = []
         room = self._config.max_frame_bytes - FRAME_OVERHEAD
         closes = self._closes
-        while closes and closes[0][0] <= self._taken and len(items) < self._config.max_items:
+        while closes and closes[0][0] <= self._dequeued and len(items) < self._config.max_items:
             room -= len(closes[0][2]) + ITEM_OVERHEAD
             if room < 0:
                 break
@@ -258,28 +250,28 @@ class Writer:
     def _take_data(self) -> list[Item]:
         room = self._config.max_frame_bytes - FRAME_OVERHEAD
         max_items = self._config.max_items
-        data, whole = self._data, self._data_bytes + len(self._data) * ITEM_OVERHEAD
-        if whole <= room and len(data) <= max_items:
+        data, total_bytes = self._data, self._data_bytes + len(self._data) * ITEM_OVERHEAD
+        if total_bytes <= room and len(data) <= max_items:
             items = list(data)
             data.clear()
             self._data_bytes = 0
-            room -= whole
+            room -= total_bytes
         else:
             items = []
-            taken = 0
+            taken_bytes = 0
             while data and len(items) < max_items:
                 size = len(data[0][1])
                 room -= size + ITEM_OVERHEAD
                 if room < 0:
                     break
-                taken += size
+                taken_bytes += size
                 items.append(data.popleft())
-            self._data_bytes -= taken
-        self._taken += len(items)
-        followed = self._followed
-        while followed and followed[0][0] <= self._taken:
-            # The frame's number is taken right after; nothing runs in between.
-            followed.popleft()[1].seq = self.window.last_sent + 1
+            self._data_bytes -= taken_bytes
+        self._dequeued += len(items)
+        receipts = self._receipts
+        while receipts and receipts[0][0] <= self._dequeued:
+            # `_write` allocates this number next, with no await in between.
+            receipts.popleft()[1].seq = self.window.last_sent + 1
         if not data:
             self._take_backlog(items, room)
         if not self._space.is_set() and not self._backlog and self._half_empty():
@@ -294,7 +286,7 @@ class Writer:
             if room < 0:
                 return
             items.append((route.conn_id, route.outbound.take()))
-            # Back to the end of the line, if anything is left.
+            # Move the route to the back, so that routes take turns.
             del backlog[route]
             if len(route.outbound):
                 backlog[route] = None
@@ -311,5 +303,5 @@ class Writer:
     def _append(self, conn_id: int, payload: bytes) -> None:
         self._data.append((conn_id, payload))
         self._data_bytes += len(payload)
-        self._queued += 1
+        self._enqueued += 1
         self._wake()

@@ -1,4 +1,4 @@
-"""What `segue top` draws: an operator finds who lacks tunnels, what drains, and what was dropped."""
+"""The rendering of `segue top`."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from cli.top.view import Sample, age, cell, screen
+from cli.top.view import Sample, format_age, short_cell, render
 from libs.contracts.segue.v1 import pool_pb2 as pb
 
 CELL = "ab" * 32 + "@north"
 
 
-def drawn(pool: pb.PoolStatus, before: pb.PoolStatus | None = None) -> str:
+def render_text(pool: pb.PoolStatus, previous: pb.PoolStatus | None = None) -> str:
     out = StringIO()
-    earlier = Sample(before, 10.0) if before is not None else None
-    Console(file=out, width=200).print(screen(Sample(pool, 12.0), earlier, "router:7000"))
+    earlier = Sample(previous, 10.0) if previous is not None else None
+    Console(file=out, width=200).print(render(Sample(pool, 12.0), earlier, "router:7000"))
     return out.getvalue()
 
 
-def test_everything_an_operator_needs_is_on_the_screen() -> None:
+def test_screen_shows_coverage_generations_and_counters() -> None:
     group = pb.CellFamily(cell=CELL, family="ipv6")
     pool = pb.PoolStatus(
         readiness="degraded",
         generation=7,
         missing_cells=[CELL],
-        map=pb.MapCurrency(hash="new", committed_hash="old", revision=9, committed_revision=8, empty_refused_ms=65_000),
+        map=pb.EndpointMapStatus(hash="new", committed_hash="old", revision=9, committed_revision=8, empty_refused_ms=65_000),
         pending=pb.PendingGeneration(generation=8, ratio=0.5, deficit=3, triggers=["map"], obstacle="ratio"),
         missing=[group],
-        left_missing=[group],
+        missing_at_commit=[group],
         routes=12,
         held=4,
         endpoints=[
@@ -44,28 +44,28 @@ def test_everything_an_operator_needs_is_on_the_screen() -> None:
         ],
         counters=pb.PoolCounters(route_ends={"done": 30}, dropped={"no_route": 2}, removals={"lost": 1}),
     )
-    before = pb.PoolStatus(counters=pb.PoolCounters(route_ends={"done": 10}))
-    text = drawn(pool, before)
-    for words in (
+    previous = pb.PoolStatus(counters=pb.PoolCounters(route_ends={"done": 10}))
+    text = render_text(pool, previous)
+    for expected in (
         "degraded", "generation 7", "map new r9 (committed r8)", "empty map refused for 1m05s", "12 routes, 4 held",
-        "warm 0 active 1 draining 1", "no cover: abababab@north", "over ipv6 (left to older ones)",
-        "generation 8 pending for the map", "covers 50%, lacks 3 tunnels (ratio)", "drained",
+        "warm 0 active 1 draining 1", "cell unreachable: abababab@north", "over ipv6 (since the last commit)",
+        "generation 8 pending (map change)", "covers 50%, lacks 3 tunnels (ratio)", "drained",
         "left the map 5s ago, quarantined, 3 failures", "ping_slow", "retiring", "lost 1", "done 30 (10.0 /s)",
         "no_route 2",
     ):  # fmt: skip
-        assert words in text, (words, text)
-    # Who serves stands before who drains.
+        assert expected in text, (expected, text)
+    # Active tunnels are listed before draining ones.
     assert text.index("ping_slow") < text.index("retiring")
 
 
-def test_a_pool_without_anything_is_drawn_too() -> None:
-    assert "no-map" in drawn(pb.PoolStatus(readiness="no-map"))
+def test_empty_pool_is_rendered() -> None:
+    assert "no-map" in render_text(pb.PoolStatus(readiness="no-map"))
 
 
 @pytest.mark.parametrize(("ms", "text"), [(0, "0s"), (59_999, "59s"), (190_000, "3m10s"), (7_500_000, "2h05m")])
-def test_age(ms: int, text: str) -> None:
-    assert age(ms) == text
+def test_format_age(ms: int, text: str) -> None:
+    assert format_age(ms) == text
 
 
-def test_cell() -> None:
-    assert (cell("ab" * 32 + "@"), cell("short@z")) == ("abababab", "short@z")
+def test_short_cell() -> None:
+    assert (short_cell("ab" * 32 + "@"), short_cell("short@z")) == ("abababab", "short@z")

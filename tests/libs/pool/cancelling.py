@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from libs.pool.contours import Contour, Move
-from libs.pool.effects import Dial as DialEffect
+from libs.pool.contours import Contour, Transition
+from libs.pool.effects import Dial as Dial
 from libs.pool.generation import GenerationKey
 from libs.pool.model import WorkerTarget
 from libs.tunnel import Degraded, Registry
@@ -119,7 +119,7 @@ async def replacement_points(want: Callable[[Rig], None] = shadows_rotate, **cha
         done = asyncio.Event()
         at = 0
 
-        async def hold(effect: DialEffect) -> None:
+        async def hold(effect: Dial) -> None:
             nonlocal at
             if effect.replaces is None or done.is_set():
                 return await original(effect)
@@ -139,7 +139,7 @@ async def replacement_points(want: Callable[[Rig], None] = shadows_rotate, **cha
                     assert _free(made), "something is locked still"
                     if came:
                         assert victim.contour is Contour.DRAINING
-                        assert victim.why is Move.REPLACED
+                        assert victim.why is Transition.REPLACED
                     else:
                         # Open again; by now perhaps reserved for another successor.
                         assert counts.restored == restored + 1, "the victim is not Open again"

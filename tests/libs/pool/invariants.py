@@ -7,10 +7,10 @@ tokens from the two ends of each route.
 from collections import Counter
 from collections.abc import Callable
 
-from libs.pool.contours import Contour, Move
-from libs.pool.effects import Ready
-from libs.pool.events import BeginShutdown, CommitGeneration, DrainWorker, End, Ended, PoolEvent, SetPolicy
-from libs.pool.generation import Obstacle
+from libs.pool.contours import Contour, Transition
+from libs.pool.effects import Effects
+from libs.pool.events import BeginShutdown, CommitGeneration, DrainWorker, EndReason, WriterEnded, PoolEvent, SetPolicy
+from libs.pool.generation import CommitObstacle
 from libs.pool.model import Cell, WriterId
 from libs.pool.replacement import Phase
 from libs.tunnel import CloseReason
@@ -29,7 +29,7 @@ class Watch:
         self.commits = 0
         self.refused = 0
 
-    def around(self, event: PoolEvent, handle: Callable[[], Ready]) -> Ready:
+    def around(self, event: PoolEvent, handle: Callable[[], Effects]) -> Effects:
         books = self.world.core.books
         keys = {r.writer: r.key for r in books.inventory}
         serving = {r.writer: r.endpoint.cells for r in books.inventory if r.serving}
@@ -45,8 +45,8 @@ class Watch:
         if isinstance(event, CommitGeneration):
             self.all_or_nothing(event, generation, before, ready)
         if not isinstance(event, BeginShutdown | DrainWorker | SetPolicy):
-            lost = leaving | ({event.writer} if isinstance(event, Ended) else set())
-            if isinstance(event, Ended) and event.end is End.LEAVING:  # the worker speaks for all of its tunnels
+            lost = leaving | ({event.writer} if isinstance(event, WriterEnded) else set())
+            if isinstance(event, WriterEnded) and event.end is EndReason.LEAVING:  # the worker speaks for all of its tunnels
                 lost |= {writer for writer, key in keys.items() if key == keys.get(event.writer)}
             self.coverage_kept(serving, wanted & books.wanted_cells(), lost)
         self.successors(retiring)
@@ -97,7 +97,7 @@ class Watch:
         books = self.world.core.books
         minimum = books.policy.survivability_min
         now = {r.writer: r for r in books.inventory if r.serving}
-        dead = lost | {r.writer for r in books.inventory if r.why is Move.REPLACED and r.closing is Move.AT_ONCE}
+        dead = lost | {r.writer for r in books.inventory if r.why is Transition.REPLACED and r.closing is Transition.EVICTED}
         for cell in cells:
             had = sum(cell in served for writer, served in before.items() if writer not in dead)
             has = sum(cell in record.endpoint.cells for record in now.values())
@@ -116,7 +116,7 @@ class Watch:
         )
 
     def all_or_nothing(
-        self, event: CommitGeneration, generation: int, before: tuple[object, ...] | None, ready: Ready
+        self, event: CommitGeneration, generation: int, before: tuple[object, ...] | None, ready: Effects
     ) -> None:
         """A commit moved the whole pool to its generation, or moved nothing to it."""
         books = self.world.core.books
@@ -127,7 +127,7 @@ class Watch:
             pending = {r.writer for r in books.inventory if r.contour is Contour.DRAINING}
             was = {w for w, contour, *_ in before[2] if contour is Contour.DRAINING}  # type: ignore[attr-defined]
             moved = [r for r in books.inventory if r.writer in pending - was]
-            assert not [r for r in moved if r.why in (Move.COVERED, Move.LEFT_STALE)], "half a commit"
+            assert not [r for r in moved if r.why in (Transition.COVERED, Transition.LEFT_STALE)], "half a commit"
             return
         self.commits += 1
         assert books.generations.active == event.key.generation, "another generation was committed than asked for"
@@ -138,7 +138,7 @@ class Watch:
         for record in books.inventory:
             if record.live and record.contour is not Contour.DRAINING:
                 assert record.generation in (event.key.generation, pending_after), "left behind by a commit"
-        assert books.generations.refused[Obstacle.NONE] == 0
+        assert books.generations.refused[CommitObstacle.NONE] == 0
 
     def successors(self, before: dict[WriterId, Phase]) -> None:
         """Retiring is final; Preparing goes nowhere else but Open, Retiring or gone; Retiring takes no binds."""

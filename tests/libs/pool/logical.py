@@ -92,8 +92,8 @@ async def in_memory(policy: PoolPolicy) -> AsyncIterator[Both]:
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)
 
-        chance = random.Random(1)
-        async with TunnelPool(registry, dial, Hooks(merge=joined), policy, clock=clock, chance=chance) as pool:
+        rng = random.Random(1)
+        async with TunnelPool(registry, dial, Hooks(merge=joined), policy, clock=clock, rng=rng) as pool:
             pool.observe([Endpoint("w0", "memory:1", ("A",))], 1)
             assert await pool.wait_ready(60)
             yield Both(pool, registry, far, accepted)

@@ -9,7 +9,7 @@ from libs.pool.events import (
     BeginShutdown,
     CommitGeneration,
     DrainWorker,
-    End,
+    EndReason,
     HealthChanged,
     Identified,
     SetPolicy,
@@ -67,7 +67,7 @@ class PoolMachine(RuleBasedStateMachine):
     def start(self, listed: set[int]) -> None:
         self.world = World(BUSY)
         self.watch = Watch(self.world)
-        self.incarnations = [1] * len(ENDPOINTS)
+        self.epochs = [1] * len(ENDPOINTS)
         self.keys: list[GenerationKey] = []
         self.over = False
         self.read(listed)
@@ -76,7 +76,7 @@ class PoolMachine(RuleBasedStateMachine):
     # --- the map ---
 
     def listed(self, indexes: set[int]) -> list[Endpoint]:
-        return [replace(ENDPOINTS[index], incarnation=self.incarnations[index]) for index in sorted(indexes)]
+        return [replace(ENDPOINTS[index], epoch=self.epochs[index]) for index in sorted(indexes)]
 
     def read(self, indexes: set[int]) -> None:
         self.world.read(*self.listed(indexes))
@@ -97,7 +97,7 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(index=INDEXES)
     def process_replaced(self, index: int) -> None:
         """The old process is gone, its tunnels with it; a new one is listed."""
-        self.incarnations[index] += 1
+        self.epochs[index] += 1
         key = ENDPOINTS[index].key
         self.world.fail(key)
         self.world.up[key] = True
@@ -109,8 +109,8 @@ class PoolMachine(RuleBasedStateMachine):
     def endpoint_changes(self, index: int, up: bool) -> None:
         self.world.fail(ENDPOINTS[index].key, up)
 
-    @rule(data=st.data(), end=st.sampled_from([End.LOST, End.LOST, End.IDLE, End.LEAVING]))
-    def writer_ends(self, data: st.DataObject, end: End) -> None:
+    @rule(data=st.data(), end=st.sampled_from([EndReason.LOST, EndReason.LOST, EndReason.IDLE, EndReason.LEAVING]))
+    def writer_ends(self, data: st.DataObject, end: EndReason) -> None:
         if self.world.tunnels:
             self.world.end(data.draw(st.sampled_from(sorted(self.world.tunnels))), end)
 
@@ -129,7 +129,7 @@ class PoolMachine(RuleBasedStateMachine):
     def identified(self, data: st.DataObject) -> None:
         if self.world.tunnels:
             writer = data.draw(st.sampled_from(sorted(self.world.tunnels)))
-            self.world.feed(Identified(writer, self.world.tunnels[writer].endpoint.incarnation))
+            self.world.feed(Identified(writer, self.world.tunnels[writer].endpoint.epoch))
 
     # --- time ---
 

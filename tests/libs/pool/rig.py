@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
-from libs.pool.hooks import Hooks, Loss, Writer
+from libs.pool.hooks import Hooks, WriterLoss, Writer
 from libs.pool.model import Endpoint
 from libs.pool.policy import FloorMode, PoolPolicy
 from libs.pool.pool import TunnelPool
@@ -51,7 +51,7 @@ class EchoWorker:
 
     def __init__(self, name: str, host: str = "127.0.0.1") -> None:
         self.name, self.host, self.port = name, host, 0
-        self.incarnation = 0
+        self.epoch = 0
         self.tunnels: list[Tunnel] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
@@ -62,11 +62,11 @@ class EchoWorker:
         return f"{self.host}:{self.port}"
 
     def endpoint(self, *cells: str) -> Endpoint:
-        return Endpoint(self.name, self.address, cells or ("A",), self.incarnation)
+        return Endpoint(self.name, self.address, cells or ("A",), self.epoch)
 
     async def start(self) -> None:
         """A new process, as far as anybody can see."""
-        self.incarnation += 1
+        self.epoch += 1
         self._registry = registry = Registry()
         await registry.__aenter__()
 
@@ -131,8 +131,8 @@ class Seen:
     """What the pool told its user."""
 
     up: list[Writer] = field(default_factory=list)
-    lost: list[tuple[Writer, Loss]] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    lost: list[tuple[Writer, WriterLoss]] = field(default_factory=list)
+    notices: list[str] = field(default_factory=list)
     crashes: list[BaseException] = field(default_factory=list)
     dropped: list[int] = field(default_factory=list)
     closes: dict[int, list[Closed]] = field(default_factory=dict)
@@ -145,7 +145,7 @@ class Seen:
             merge=joined,
             on_writer_up=self.up.append,
             on_writer_lost=lambda writer, loss: self.lost.append((writer, loss)),
-            on_warning=lambda warning: self.warnings.append(warning.kind.value),
+            on_notice=lambda warning: self.notices.append(warning.kind.value),
             on_route_dropped=lambda conn_id, _reason: self.dropped.append(conn_id),
             crashed=self.crashes.append,
         )
@@ -218,7 +218,7 @@ async def rig(
                     seen.hooks(),
                     replace(policy, **changes),  # type: ignore[arg-type]
                     config=FAST,
-                    chance=random.Random(7),
+                    rng=random.Random(7),
                 )
                 async with pool:
                     made = Rig(pool, registry, workers, seen)

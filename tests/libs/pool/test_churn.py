@@ -58,12 +58,12 @@ async def test_real_churn() -> None:
 
 
 async def _trouble(made: Rig, done: asyncio.Event) -> None:
-    chance = random.Random(3)
+    rng = random.Random(3)
     policies = [replace(CALM, close_covered=True), replace(CALM, writers_per_endpoint=3), CALM]
     for step in range(20):
         kind = step % 4
         if kind == 0:
-            worker = chance.choice(made.workers)
+            worker = rng.choice(made.workers)
             await worker.kill()
             await asyncio.sleep(0.02)
             await worker.start()
@@ -71,7 +71,7 @@ async def _trouble(made: Rig, done: asyncio.Event) -> None:
         elif kind == 1:
             made.pool.swap()
         elif kind == 2:
-            left_out = chance.randrange(len(made.workers))
+            left_out = rng.randrange(len(made.workers))
             made.observe(*(worker.endpoint() for index, worker in enumerate(made.workers) if index != left_out))
         else:
             made.observe_all()

@@ -8,11 +8,11 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from libs.pool import swaps
-from libs.pool.coverage import Cover
-from libs.pool.generation import Generations, Obstacle
+from libs.pool.coverage import Coverage
+from libs.pool.generation import Generations, CommitObstacle
 from libs.pool.inventory import Inventory
 from libs.tunnel import Registry, Route
-from libs.tunnel.channel import Channel, Put
+from libs.tunnel.channel import Channel, PutResult
 from tests.libs.pool.machine import PoolMachine
 
 SETTINGS = settings(
@@ -45,10 +45,10 @@ def _partial_commit(books: Any, record: Any, fresh: bool, found: Any, pending: A
 _PLACE = swaps._place
 
 
-def _lossy_put(self: Channel, payload: bytes, now: float) -> Put:
+def _lossy_put(self: Channel, payload: bytes, now: float) -> PutResult:
     """The newest token is lost when the channel is congested."""
     put = _PUT_CONGESTED(self, payload, now)
-    if put is Put.MERGED:
+    if put is PutResult.MERGED:
         last = self._queue[-1]
         self._queue[-1] = last[:-1]
         self.size -= 1
@@ -65,10 +65,10 @@ def _one_close_only(self: Registry, entry: Any, closed: Any, now: float) -> None
         self.drop(entry, route, closed, True, now)
 
 
-def _shared_limit(self: Route, payload: bytes, now: float) -> Put:
+def _shared_limit(self: Route, payload: bytes, now: float) -> PutResult:
     """Once any route's channel is full, everybody's is."""
-    put = Put.EXPIRED if _FULL else _DELIVER(self, payload, now)
-    if put in (Put.OVERFLOW, Put.EXPIRED):
+    put = PutResult.EXPIRED if _FULL else _DELIVER(self, payload, now)
+    if put in (PutResult.OVERFLOW, PutResult.EXPIRED):
         _FULL.append(self.conn_id)
     return put
 
@@ -79,8 +79,8 @@ _DELIVER = Route.deliver
 PLANTED: dict[str, tuple[object, str, Callable[..., Any]]] = {
     "1 permits leak": (Registry, "_return_permit", _never),
     "2 a lost writer forgets routes": (Registry, "detach", _one_close_only),
-    "3 any cell spares any writer": (Cover, "short_without", lambda *_: frozenset()),
-    "4 a stale commit is not noticed": (Generations, "validate", lambda *_: Obstacle.NONE),
+    "3 any cell spares any writer": (Coverage, "short_without", lambda *_: frozenset()),
+    "4 a stale commit is not noticed": (Generations, "validate", lambda *_: CommitObstacle.NONE),
     "4 half a commit": (swaps, "_place", _partial_commit),
     "5 one full channel stops the others": (Route, "deliver", _shared_limit),
     "6 a merge loses a token": (Channel, "_put_congested", _lossy_put),

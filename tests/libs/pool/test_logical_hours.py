@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 
 from libs.pool.contours import Contour
-from libs.pool.effects import Notice
-from libs.pool.events import CommitGeneration, End, SetPolicy, SwapGeneration
-from libs.pool.generation import Obstacle, Trigger
+from libs.pool.effects import NoticeKind
+from libs.pool.events import CommitGeneration, EndReason, SetPolicy, SwapGeneration
+from libs.pool.generation import CommitObstacle, Trigger
 from libs.pool.model import CellTarget, WorkerTarget
 from libs.pool.policy import FloorMode, PoolPolicy, StaleMode
 from libs.pool.readiness import ReadinessState
@@ -78,14 +78,14 @@ def test_six_hours_of_incomplete_coverage_are_visible_and_never_half_activate(sl
         world.run(3600)
         pending = world.core.snapshot(world.now).pending
         assert pending is not None
-        assert pending.obstacle is Obstacle.RATIO
+        assert pending.obstacle is CommitObstacle.RATIO
         assert pending.wanted_s >= 3600 * (hour + 1)
         assert pending.ratio == 0.5
         assert {key.worker for key in pending.missing_endpoints} == {"w2", "w3"}
         assert world.core.books.generations.active == 1
         assert {record.writer for record in world.active()} == before
         assert all(record.contour is not Contour.DRAINING for record in world.records)
-    assert world.warnings[Notice.PENDING_EXPIRED] == 11
+    assert world.notices[NoticeKind.PENDING_EXPIRED] == 11
     for entry in listed:
         world.up[entry.key] = True
     world.run(120)
@@ -105,8 +105,8 @@ def test_outage_of_the_map_and_its_recovery_close_nothing(slow: World) -> None:
         assert world.core.readiness.ready
         assert {record.writer for record in world.active()} == before
     assert not world.closed_writers
-    assert world.warnings[Notice.EMPTY_MAP_REFUSED] == 1
-    assert world.warnings[Notice.ENDPOINT_RETURNED] == 3
+    assert world.notices[NoticeKind.EMPTY_MAP_REFUSED] == 1
+    assert world.notices[NoticeKind.ENDPOINT_RETURNED] == 3
 
 
 def test_an_endpoint_that_stays_away_lapses_but_not_the_last_of_a_cell(world: World) -> None:
@@ -182,9 +182,9 @@ def test_a_covered_writer_drains_until_its_deadline_and_warns_before(world: Worl
     world.feed(SwapGeneration())
     world.run(89)
     assert world.contours()[Contour.DRAINING] == 1
-    assert not world.warnings[Notice.DRAIN_TTL]
+    assert not world.notices[NoticeKind.DRAIN_TTL]
     world.run(5)
-    assert world.warnings[Notice.DRAIN_TTL] == 1
+    assert world.notices[NoticeKind.DRAIN_TTL] == 1
     world.run(200)
     assert session.route.closed is None
     world.run(10)
@@ -213,18 +213,18 @@ def test_what_a_commit_cannot_cover(mode: StaleMode) -> None:
     world.run(30)
     if mode is StaleMode.NEVER:
         assert world.core.books.generations.active == 1
-        assert world.core.snapshot(world.now).pending.obstacle is Obstacle.MISSING  # type: ignore[union-attr]
+        assert world.core.snapshot(world.now).pending.obstacle is CommitObstacle.MISSING  # type: ignore[union-attr]
     else:
         snapshot = world.core.snapshot(world.now)
         assert snapshot.generation == 2
-        assert [group.cell for group in snapshot.left_missing] == ["B"]
+        assert [group.cell for group in snapshot.missing_at_commit] == ["B"]
         # Served by the kept stale ones, past their TTL too: they are the last of a cell that is still in the map.
         world.run(600)
         assert world.bind(CellTarget("B")) is not None
         assert world.core.readiness.ready
         world.up[listed[4].key] = True
         world.run(60)
-        assert not world.core.snapshot(world.now).left_missing
+        assert not world.core.snapshot(world.now).missing_at_commit
         assert len(world.active(listed[4].key)) == 2
         assert all(not record.fallback for record in world.records)
     world.close()
@@ -314,7 +314,7 @@ def test_periodic_generations_replace_every_tunnel_and_lose_no_coverage() -> Non
 def test_an_idle_close_by_the_peer_is_expected(world: World) -> None:
     started(world, 1)
     for record in world.active():
-        world.end(record.writer, End.IDLE, CloseReason.IDLE)
+        world.end(record.writer, EndReason.IDLE, CloseReason.IDLE)
     world.run(1)
     assert len(world.active()) == 2
     assert world.core.books.refill.counts.flaps == 0
@@ -378,12 +378,12 @@ def test_a_stale_commit_changes_nothing(world: World) -> None:
 def test_a_dial_of_an_older_map_publishes_nothing(world: World) -> None:
     world.latency_s = 5.0
     world.cancel_s = 60.0
-    world.read(endpoint(0, incarnation=1))
+    world.read(endpoint(0, epoch=1))
     world.run(1)
-    world.read(endpoint(0, incarnation=2))
+    world.read(endpoint(0, epoch=2))
     world.run(4.5)
     assert world.core.books.refill.counts.stale == 2
-    assert not [record for record in world.records if record.incarnation == 1]
+    assert not [record for record in world.records if record.epoch == 1]
     world.run(20)
     assert len(world.active()) == 2
 

@@ -8,22 +8,22 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.pool.backoff import pause_s
-from libs.pool.contours import TABLE, Contour, Move, after
-from libs.pool.coverage import cover, sole_endpoints
-from libs.pool.desired import Desired, DesiredMap
-from libs.pool.draining import demotable, sweep
-from libs.pool.floor import Floors, FloorTarget, Reason, stand_in
+from libs.pool.backoff import redial_delay_s
+from libs.pool.contours import TRANSITIONS, Contour, Transition, after
+from libs.pool.coverage import count_coverage, sole_endpoints
+from libs.pool.desired import MapDebouncer, DesiredMap
+from libs.pool.draining import fallback_can_end, sweep_draining
+from libs.pool.floor import Floors, FloorTarget, FloorReason, add_stand_ins
 from libs.pool.inventory import Inventory
-from libs.pool.model import Endpoint, EndpointKey, Group, PoolBugError
+from libs.pool.model import Endpoint, EndpointKey, CellFamily, PoolBugError
 from libs.pool.policy import _LEAST, FloorMode, NoCoverage, PickMode, PolicyError, PoolPolicy
 from libs.pool.probes import Probes
-from libs.pool.readiness import Direct, Gate, Hold, Readiness, ReadinessState, Refusal, Refuse, without_writer
-from libs.pool.refill import Need, Refill
+from libs.pool.readiness import Direct, ReadinessGate, Hold, Readiness, ReadinessState, Refusal, Refuse, admit_without_coverage
+from libs.pool.refill import DialRequest, Refill
 from libs.pool.replacement import Phase, Replacements, Reservation
 from libs.pool.rotation import Rotation
 from libs.pool.selection import order, tiers
-from libs.pool.shutdown import Shutdown, Stage
+from libs.pool.shutdown import Shutdown, ShutdownStage
 from tests.libs.pool.world import endpoint, record
 
 POLICY = PoolPolicy()
@@ -72,13 +72,13 @@ def test_the_drain_deadline_and_the_cap() -> None:
 
 
 def test_nothing_but_the_table() -> None:
-    names = {(a, b) for (a, _), b in TABLE.items() if b is not Contour.GONE}
+    names = {(a, b) for (a, _), b in TRANSITIONS.items() if b is not Contour.GONE}
     assert names == {(Contour.WARM, Contour.ACTIVE), (Contour.ACTIVE, Contour.DRAINING)}
     for contour in Contour:
-        for move in Move:
-            if (contour, move) not in TABLE:
+        for transition in Transition:
+            if (contour, transition) not in TRANSITIONS:
                 with pytest.raises(PoolBugError):
-                    after(contour, move)
+                    after(contour, transition)
 
 
 def test_a_writer_that_closes_counts_for_nothing() -> None:
@@ -86,35 +86,35 @@ def test_a_writer_that_closes_counts_for_nothing() -> None:
     inventory.add(record(1, contour=Contour.WARM), 0.0)
     found = inventory.get(1)
     assert found is not None
-    inventory.move(found, Move.COMMITTED, 1.0)
+    inventory.transition(found, Transition.COMMITTED, 1.0)
     assert found.serving
     with pytest.raises(PoolBugError):
-        inventory.close(found, Move.EMPTIED)
-    inventory.move(found, Move.SHRUNK, 2.0)
-    inventory.close(found, Move.EMPTIED)
+        inventory.close(found, Transition.EMPTIED)
+    inventory.transition(found, Transition.SHRUNK, 2.0)
+    inventory.close(found, Transition.EMPTIED)
     assert not found.live
     with pytest.raises(PoolBugError):
-        inventory.close(found, Move.EMPTIED)
+        inventory.close(found, Transition.EMPTIED)
     assert inventory.remove(1, 3.0) is found
     assert inventory.remove(1, 3.0) is None
     inventory.check()
-    assert inventory.churn.removals == {Move.EMPTIED: 1}
+    assert inventory.churn.removals == {Transition.EMPTIED: 1}
 
 
 def test_indexes_follow_an_endpoint_with_other_cells() -> None:
     inventory = Inventory()
     inventory.add(record(1, endpoint(0, "A"), Contour.WARM), 0.0)
-    inventory.relist(endpoint(0, "B", "C"))
+    inventory.update_endpoint(endpoint(0, "B", "C"))
     assert not inventory.of_cell("A")
     assert [r.writer for r in inventory.of_cell("C")] == [1]
     inventory.check()
 
 
 def test_an_endpoint_counts_in_each_of_its_cells() -> None:
-    found = cover([record(1, endpoint(0, "A", "B")), record(2, endpoint(1, "B"))])
+    found = count_coverage([record(1, endpoint(0, "A", "B")), record(2, endpoint(1, "B"))])
     assert found.cells == {"A": 1, "B": 2}
-    assert not found.spares([record(1, endpoint(0, "A", "B"))], {"A", "B"}, 1)
-    assert found.spares([record(2, endpoint(1, "B"))], {"A", "B"}, 1)
+    assert not found.can_spare([record(1, endpoint(0, "A", "B"))], {"A", "B"}, 1)
+    assert found.can_spare([record(2, endpoint(1, "B"))], {"A", "B"}, 1)
     assert sole_endpoints([endpoint(0, "A", "B"), endpoint(1, "B")]) == {endpoint(0).key}
 
 
@@ -122,7 +122,7 @@ def test_an_endpoint_counts_in_each_of_its_cells() -> None:
 
 
 def test_a_map_is_taken_when_it_holds_still() -> None:
-    desired = Desired()
+    desired = MapDebouncer()
     one, two = DesiredMap.of([endpoint(0)], 1), DesiredMap.of([endpoint(0), endpoint(1)], 2)
     desired.read(one, 0.0)
     assert desired.settle(POLICY, False, 0.0) is one  # nothing to protect yet
@@ -136,7 +136,7 @@ def test_a_map_is_taken_when_it_holds_still() -> None:
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 2), min_size=1, max_size=30), st.floats(0.01, 1.0))
 def test_a_silent_source_is_read_again_and_the_wake_up_is_exact(reads: list[int], gap: float) -> None:
-    desired = Desired()
+    desired = MapDebouncer()
     desired.read(DesiredMap.of([endpoint(9)], 0), 0.0)
     desired.settle(POLICY, True, 0.0)
     now = 100.0
@@ -156,18 +156,18 @@ def test_a_silent_source_is_read_again_and_the_wake_up_is_exact(reads: list[int]
 
 
 def test_a_map_that_never_settles_is_taken_after_a_while() -> None:
-    desired = Desired()
+    desired = MapDebouncer()
     desired.read(DesiredMap.of([endpoint(9)], 0), 0.0)
     desired.settle(POLICY, True, 0.0)
-    taken_at = None
+    accepted_at = None
     for step in range(200):
         now = 1.0 + step * 0.1
         desired.read(DesiredMap.of([endpoint(step % 3)], step), now)
         if desired.settle(POLICY, True, now):
-            taken_at = now
+            accepted_at = now
             break
-    assert taken_at is not None
-    assert taken_at == pytest.approx(11.0, abs=0.11)
+    assert accepted_at is not None
+    assert accepted_at == pytest.approx(11.0, abs=0.11)
 
 
 # --- floors ---
@@ -224,9 +224,9 @@ def test_the_floor_shrinks_late_and_comes_back_at_once() -> None:
 @settings(deadline=None)
 @given(ENDPOINTS, st.data())
 def test_stand_ins_are_bounded_and_in_the_same_cell(endpoints: list[Endpoint], data: st.DataObject) -> None:
-    base = {entry.key: FloorTarget(2, Reason.STATIC) for entry in endpoints}
+    base = {entry.key: FloorTarget(2, FloorReason.STATIC) for entry in endpoints}
     short_keys = data.draw(st.sets(st.sampled_from([entry.key for entry in endpoints])))
-    result = stand_in(base, endpoints, dict.fromkeys(short_keys, 2))
+    result = add_stand_ins(base, endpoints, dict.fromkeys(short_keys, 2))
     by_key = {entry.key: entry for entry in endpoints}
     for key, target in result.items():
         assert 2 <= target.count <= 4
@@ -249,19 +249,19 @@ class Longest(Random):
 @settings(deadline=None)
 @given(st.integers(1, 60), st.booleans(), st.integers(0, 1000))
 def test_pauses_grow_to_a_ceiling(failures: int, outage: bool, seed: int) -> None:
-    pause = pause_s(POLICY, failures, outage, Random(seed))
+    pause = redial_delay_s(POLICY, failures, outage, Random(seed))
     ceiling = 0.2 if failures <= 16 else min(2.0 if outage else 30.0, 0.5 * 2 ** (failures - 17))
     assert 0 <= pause <= ceiling
-    assert pause_s(POLICY, failures, outage, Longest(seed)) == ceiling
+    assert redial_delay_s(POLICY, failures, outage, Longest(seed)) == ceiling
 
 
 def test_dials_in_a_cell_are_bounded_and_a_failing_endpoint_is_dialled_once_at_a_time() -> None:
     refill = Refill()
     policy = replace(POLICY, dials_per_cell=3)
-    needs = [Need(endpoint(index), 1) for index in range(3) for _ in range(2)]
+    needs = [DialRequest(endpoint(index), 1) for index in range(3) for _ in range(2)]
     chosen, _ = refill.allowed(needs, policy, 0.0)
     assert len(chosen) == 3
-    other = [Need(endpoint(9, "B"), 1)] * 2
+    other = [DialRequest(endpoint(9, "B"), 1)] * 2
     assert len(refill.allowed([*needs, *other], policy, 0.0)[0]) == 5
     refill.failed(endpoint(9).key, policy, False, Random(1), 0.0)
     chosen, wake_at = refill.allowed(other, policy, 0.0)
@@ -271,24 +271,24 @@ def test_dials_in_a_cell_are_bounded_and_a_failing_endpoint_is_dialled_once_at_a
 
 
 def test_quarantine_for_failure_and_flapping_but_not_for_an_only_endpoint() -> None:
-    key, chance = endpoint(0).key, Random(1)
+    key, rng = endpoint(0).key, Random(1)
     refill = Refill()
-    assert [refill.failed(key, POLICY, False, chance, 0.0) for _ in range(24)] == [False] * 23 + [True]
+    assert [refill.failed(key, POLICY, False, rng, 0.0) for _ in range(24)] == [False] * 23 + [True]
     assert refill.quarantined(key, 24.9)
     assert not refill.quarantined(key, 25.0)
     refill.renew(key)
     assert not refill.quarantined(key, 1.0)
     only = Refill()
-    assert not any(only.failed(key, POLICY, True, chance, 0.0) for _ in range(60))
+    assert not any(only.failed(key, POLICY, True, rng, 0.0) for _ in range(60))
     assert only.blocked_until(key) <= 2.0
     flapping = Refill()
-    assert not flapping.broke(key, 0.0, POLICY, False, chance, 10.0)
-    assert not flapping.broke(key, 0.0, POLICY, False, chance, 10.0)  # its sibling broke with it: one flap
-    assert flapping.broke(key, 10.0, POLICY, False, chance, 20.0)
+    assert not flapping.broke(key, 0.0, POLICY, False, rng, 10.0)
+    assert not flapping.broke(key, 0.0, POLICY, False, rng, 10.0)  # its sibling broke with it: one flap
+    assert flapping.broke(key, 10.0, POLICY, False, rng, 20.0)
     steady = Refill()
-    steady.broke(key, 0.0, POLICY, False, chance, 10.0)
-    steady.broke(key, 10.0, POLICY, False, chance, 40.0)
-    assert not steady.broke(key, 40.0, POLICY, False, chance, 50.0)
+    steady.broke(key, 0.0, POLICY, False, rng, 10.0)
+    steady.broke(key, 10.0, POLICY, False, rng, 40.0)
+    assert not steady.broke(key, 40.0, POLICY, False, rng, 50.0)
 
 
 def test_probes_come_at_their_interval_one_at_a_time() -> None:
@@ -346,11 +346,11 @@ def test_who_goes_and_who_is_warned_about() -> None:
     young = record(2, contour=Contour.DRAINING, since=100.0, bound=1)
     warned = record(3, contour=Contour.DRAINING, since=0.0, bound=1)
     late = record(4, contour=Contour.DRAINING, since=-200.0, bound=1)
-    found = sweep([empty, young, warned, late], policy, 100.0)
-    assert dict(found.close) == {empty: Move.EMPTIED, late: Move.DEADLINE}
+    found = sweep_draining([empty, young, warned, late], policy, 100.0)
+    assert dict(found.close) == {empty: Transition.EMPTIED, late: Transition.DEADLINE}
     assert found.warn == (warned,)
     crowd = [record(index, contour=Contour.DRAINING, since=float(index), bound=1) for index in range(5)]
-    assert [r.writer for r, move in sweep(crowd, policy, 6.0).close if move is Move.THRESHOLD] == [0, 1, 2]
+    assert [r.writer for r, transition in sweep_draining(crowd, policy, 6.0).close if transition is Transition.THRESHOLD] == [0, 1, 2]
 
 
 @pytest.mark.parametrize(
@@ -369,10 +369,10 @@ def test_when_a_stale_writer_is_a_fallback_no_longer(
 ) -> None:
     stale = record(1, contour=Contour.DRAINING, fallback=True, stale_until=90.0)
     fresh = [record(2 + index) for index in range(others)]
-    active, serving = cover(fresh), cover([stale, *fresh])
+    active, serving = count_coverage(fresh), count_coverage([stale, *fresh])
     keys, policy = {endpoint(0).key} if listed else set(), replace(POLICY, survivability_min=minimum)
-    assert demotable(stale, active, serving, keys, {Group("A", "ipv4")}, policy, now) is expected
-    assert demotable(stale, active, serving, keys, set(), policy, 500.0)  # nobody wants its cell any more
+    assert fallback_can_end(stale, active, serving, keys, {CellFamily("A", "ipv4")}, policy, now) is expected
+    assert fallback_can_end(stale, active, serving, keys, set(), policy, 500.0)  # nobody wants its cell any more
 
 
 # --- selection ---
@@ -406,8 +406,8 @@ def test_round_robin_visits_all() -> None:
 
 def test_two_choices_never_take_the_busiest_of_many() -> None:
     records = [record(writer) for writer in range(1, 9)]
-    chance = Random(5)
-    firsts = Counter(order(tiers(records), POLICY, lambda writer: writer, chance, 0)[0].writer for _ in range(2000))
+    rng = Random(5)
+    firsts = Counter(order(tiers(records), POLICY, lambda writer: writer, rng, 0)[0].writer for _ in range(2000))
     assert 8 not in firsts  # of any two another is less busy
     assert firsts[1] > firsts[4] > 0
 
@@ -416,33 +416,33 @@ def test_two_choices_never_take_the_busiest_of_many() -> None:
 
 
 def test_the_gate() -> None:
-    gate = Gate()
+    gate = ReadinessGate()
     a, b = endpoint(0, "A"), endpoint(1, "B")
     assert gate.now.state is ReadinessState.NO_MAP
-    gate.update(POLICY, (), cover([]), True, 0.0)
+    gate.update(POLICY, (), count_coverage([]), True, 0.0)
     assert gate.now.state is ReadinessState.EMPTY_MAP
-    gate.update(POLICY, {"A", "B"}, cover([record(1, a)]), True, 1.0)
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a)]), True, 1.0)
     assert gate.now == Readiness(ReadinessState.STARTING, ("B",))
-    gate.update(POLICY, {"A", "B"}, cover([record(1, a)]), True, 11.0)
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a)]), True, 11.0)
     assert gate.now.state is ReadinessState.DEGRADED  # a cell that never comes up does not keep the others out for ever
-    gate.update(POLICY, {"A", "B"}, cover([record(1, a), record(2, b)]), True, 12.0)
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a), record(2, b)]), True, 12.0)
     assert gate.now.state is ReadinessState.READY
-    gate.update(replace(POLICY, serve_partial=False), {"A", "B"}, cover([record(1, a)]), True, 13.0)
+    gate.update(replace(POLICY, serve_partial=False), {"A", "B"}, count_coverage([record(1, a)]), True, 13.0)
     assert gate.now.state is ReadinessState.LOST
-    gate.update(replace(POLICY, required_cells=("A",)), {"A", "B"}, cover([record(1, a)]), True, 14.0)
+    gate.update(replace(POLICY, required_cells=("A",)), {"A", "B"}, count_coverage([record(1, a)]), True, 14.0)
     assert gate.now.state is ReadinessState.READY
-    gate.update(POLICY, {"A", "B"}, cover([]), True, 15.0)
+    gate.update(POLICY, {"A", "B"}, count_coverage([]), True, 15.0)
     assert gate.now.state is ReadinessState.LOST
 
 
 def test_what_becomes_of_a_bind() -> None:
     ready = Readiness(ReadinessState.READY)
-    assert without_writer(POLICY, ready, 0, 1.0) == Hold(4.0)
-    assert without_writer(POLICY, ready, 0, 5.0) == Refuse(Refusal.NO_COVERAGE)
-    assert without_writer(POLICY, ready, 1024, 0.0) == Refuse(Refusal.TOO_MANY_HELD)
-    assert without_writer(replace(POLICY, no_coverage=NoCoverage.DIRECT), ready, 0, 0.0) == Direct()
-    assert without_writer(replace(POLICY, no_coverage=NoCoverage.FAIL), ready, 0, 0.0) == Refuse(Refusal.NO_COVERAGE)
-    assert without_writer(POLICY, Readiness(ReadinessState.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
+    assert admit_without_coverage(POLICY, ready, 0, 1.0) == Hold(4.0)
+    assert admit_without_coverage(POLICY, ready, 0, 5.0) == Refuse(Refusal.NO_COVERAGE)
+    assert admit_without_coverage(POLICY, ready, 1024, 0.0) == Refuse(Refusal.TOO_MANY_HELD)
+    assert admit_without_coverage(replace(POLICY, no_coverage=NoCoverage.DIRECT), ready, 0, 0.0) == Direct()
+    assert admit_without_coverage(replace(POLICY, no_coverage=NoCoverage.FAIL), ready, 0, 0.0) == Refuse(Refusal.NO_COVERAGE)
+    assert admit_without_coverage(POLICY, Readiness(ReadinessState.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
 
 
 def test_the_end_only_goes_forward() -> None:
@@ -450,14 +450,14 @@ def test_the_end_only_goes_forward() -> None:
     assert end.begin(10.0, 0.0)
     assert not end.begin(5.0, 1.0)
     assert end.deadline == 6.0
-    assert end.step(bound=1, left=3, now=5.0) is Stage.DRAINING
-    assert end.step(bound=1, left=3, now=6.0) is Stage.CLOSING
-    assert end.step(bound=0, left=0, now=7.0) is Stage.RELEASED
-    assert end.step(bound=0, left=0, now=8.0) is Stage.RELEASED
+    assert end.step(bound=1, left=3, now=5.0) is ShutdownStage.DRAINING
+    assert end.step(bound=1, left=3, now=6.0) is ShutdownStage.CLOSING
+    assert end.step(bound=0, left=0, now=7.0) is ShutdownStage.RELEASED
+    assert end.step(bound=0, left=0, now=8.0) is ShutdownStage.RELEASED
 
 
 def test_an_endpoint_knows_its_family() -> None:
-    assert endpoint(0, host="[::1]").groups == (Group("A", "ipv6"),)
+    assert endpoint(0, host="[::1]").groups == (CellFamily("A", "ipv6"),)
     assert endpoint(0).key == EndpointKey("w0", "127.0.0.1:7000")
     with pytest.raises(ValueError, match="needs a worker"):
         Endpoint("", "x")

@@ -101,7 +101,7 @@ async def test_routes_go_to_the_process_that_was_asked_for() -> None:
         with pytest.raises(NoCoverageError):
             await made.pool.bind(WorkerTarget("w0", 2), b"x", wait_s=0)
         old = {writer.writer for writer in made.pool.writers()}
-        made.workers[0].incarnation = 2  # the map knows of a new process; the tunnels that stand lead to the old one
+        made.workers[0].epoch = 2  # the map knows of a new process; the tunnels that stand lead to the old one
         made.observe_all()
         await made.until(lambda: not old & {writer.writer for writer in made.pool.writers()})
         await made.full()

@@ -57,7 +57,7 @@ async def memory(policy: PoolPolicy, config: TunnelConfig = FAST) -> AsyncIterat
                 await asyncio.gather(running, return_exceptions=True)
 
         hooks = Hooks(on_readiness=lambda readiness: made.told.append(readiness))
-        pool = TunnelPool(registry, dial, hooks, policy, config=config, chance=random.Random(1))
+        pool = TunnelPool(registry, dial, hooks, policy, config=config, rng=random.Random(1))
         made = Memory(pool, registry)
         async with pool:
             pool.observe([Endpoint("w0", "memory:1", ("A",))], 1)

@@ -14,34 +14,34 @@ from random import Random
 
 from libs.pool.contours import Contour
 from libs.pool.core import PoolCore
-from libs.pool.effects import Ready
+from libs.pool.effects import Effects
 from libs.pool.events import (
-    Bound,
+    RouteBound,
     CommitGeneration,
     Connected,
     DialAbandoned,
     DialFailed,
-    End,
-    Ended,
+    EndReason,
+    WriterEnded,
     MapRead,
     PoolEvent,
     ProbeEnded,
     Tick,
-    Unbound,
+    RouteUnbound,
 )
 from libs.pool.inventory import WriterRecord
 from libs.pool.model import Endpoint, EndpointKey, Target, WriterId
 from libs.pool.policy import PoolPolicy
 from libs.tunnel import ChannelLimits, Closed, CloseReason, Registry, Route, TunnelEntry
-from libs.tunnel.channel import Put
+from libs.tunnel.channel import PutResult
 
 LOST = Closed(CloseReason.PEER_LOST)
 LIMITS = ChannelLimits(max_items=8, max_bytes=32, high_items=6, high_bytes=16, congested_s=2.0)
 
 
-def endpoint(index: int, *cells: str, host: str = "127.0.0.1", incarnation: int = 1) -> Endpoint:
+def endpoint(index: int, *cells: str, host: str = "127.0.0.1", epoch: int = 1) -> Endpoint:
     """A worker's address."""
-    return Endpoint(f"w{index}", f"{host}:{7000 + index}", cells or ("A",), incarnation)
+    return Endpoint(f"w{index}", f"{host}:{7000 + index}", cells or ("A",), epoch)
 
 
 def record(writer: int, of: Endpoint | None = None, contour: Contour = Contour.ACTIVE, **more: object) -> WriterRecord:
@@ -107,10 +107,10 @@ class World:
         self.tunnels: dict[WriterId, FakeTunnel] = {}
         self.dials: dict[WriterId, Endpoint] = {}
         self.sessions: list[Session] = []
-        self.ready: list[Ready] = []
-        self.warnings: Counter[str] = Counter()
+        self.ready: list[Effects] = []
+        self.notices: Counter[str] = Counter()
         self.closed_writers: list[WriterId] = []
-        self.watch: Callable[[PoolEvent, Callable[[], Ready]], Ready] = lambda _event, handle: handle()
+        self.watch: Callable[[PoolEvent, Callable[[], Effects]], Effects] = lambda _event, handle: handle()
         self.auto_commit = True
         self.cancel_s = 0.0  # how long a dial goes on after it was given up
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
@@ -152,22 +152,22 @@ class World:
 
     # --- the core ---
 
-    def feed(self, event: PoolEvent) -> Ready:
+    def feed(self, event: PoolEvent) -> Effects:
         """Hands over an event and obeys what comes of it."""
         ready = self.watch(event, lambda: self.core.handle(event, self.now))
         self._obey(ready)
         return ready
 
-    def _obey(self, ready: Ready) -> None:
+    def _obey(self, ready: Effects) -> None:
         self.ready.append(ready)
         del self.ready[:-500]
         if ready.wake_at is not None:
             self._wake_at = ready.wake_at
-        for warning in ready.warnings:
-            self.warnings[warning.kind.value] += 1
+        for warning in ready.notices:
+            self.notices[warning.kind.value] += 1
         for close in ready.closes:
             self.closed_writers.append(close.writer)
-            self.after(self.latency_s, lambda writer=close.writer: self.end(writer, End.CLOSED, CloseReason.RETIRED))
+            self.after(self.latency_s, lambda writer=close.writer: self.end(writer, EndReason.CLOSED, CloseReason.RETIRED))
         for writer in ready.cancels:
             if writer in self.dials:
                 self.after(self.cancel_s, lambda writer=writer: self.give_up(writer))
@@ -210,13 +210,13 @@ class World:
         if self.dials.pop(writer, None) is not None:
             self.feed(DialAbandoned(writer))
 
-    def end(self, writer: WriterId, end: End = End.LOST, reason: CloseReason = CloseReason.PEER_LOST) -> None:
+    def end(self, writer: WriterId, end: EndReason = EndReason.LOST, reason: CloseReason = CloseReason.PEER_LOST) -> None:
         """A tunnel is gone."""
         tunnel = self.tunnels.pop(writer, None)
         if tunnel is None:
             return
         self.registry.detach(tunnel.entry, Closed(reason), self.now)
-        self.feed(Ended(writer, end))
+        self.feed(WriterEnded(writer, end))
         self.settle()
 
     def fail(self, key: EndpointKey, up: bool = False) -> None:
@@ -242,12 +242,12 @@ class World:
         route.on_closed = lambda _route, closed: self._closed(session, closed)
         self.sessions.append(session)
         self.core.taken(target, writer)
-        self.feed(Bound(writer))
+        self.feed(RouteBound(writer))
         return session
 
     def _closed(self, session: Session, closed: Closed) -> None:
         session.closes.append(closed)
-        self.feed(Unbound(session.tunnel.writer_id))
+        self.feed(RouteUnbound(session.tunnel.writer_id))
 
     def finish(self, session: Session, reason: CloseReason = CloseReason.DONE) -> None:
         """The request is over."""
@@ -262,7 +262,7 @@ class World:
                 continue
             session.sent += payload
             put = session.route.deliver(payload, self.now)
-            if put in (Put.OVERFLOW, Put.EXPIRED):
+            if put in (PutResult.OVERFLOW, PutResult.EXPIRED):
                 session.tunnel.end_route(session.route, Closed(CloseReason.RESOURCE_EXHAUSTED))
 
     def consume(self, session: Session) -> None:

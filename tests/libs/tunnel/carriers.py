@@ -13,7 +13,7 @@ Edit = Callable[[bytes], list[bytes]]
 class MemoryCarrier:
     """One end; see ``pair``."""
 
-    cancel_overtakes: ClassVar[bool] = True
+    cancel_discards_writes: ClassVar[bool] = True
 
     def __init__(self, inbox: asyncio.Queue[bytes | None], outbox: asyncio.Queue[bytes | None]) -> None:
         self._inbox = inbox

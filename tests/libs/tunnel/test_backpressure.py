@@ -23,7 +23,7 @@ from tests.libs.tunnel.carriers import pair
 from tests.libs.tunnel.harness import FAST, LIMIT_S, concatenate, memory, until
 
 SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=3000, congested_s=0.15)
-CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, goodbye_s=0.5, route=SMALL)
+CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.5, route=SMALL)
 
 
 async def consume(route: Route, into: list[bytes], pause_s: float = 0.0) -> None:
@@ -219,6 +219,6 @@ def test_a_waiting_sender_is_woken_when_half_of_the_channel_is_free() -> None:
         writer.try_send(1, b"x")
     woken = []
     while writer.waiting_items:
-        assert writer._next() is not None
+        assert writer._next_frame() is not None
         woken.append(writer._space.is_set())
     assert woken == [False] * 3 + [True] * 5

@@ -4,11 +4,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libs.tunnel import ChannelLimits, never_merge
-from libs.tunnel.channel import Channel, Put
+from libs.tunnel.channel import Channel, PutResult
 from tests.libs.tunnel.harness import concatenate
 
 LIMITS = ChannelLimits(max_items=8, max_bytes=200, high_items=4, high_bytes=120, congested_s=2.0)
-REFUSED = {Put.OVERFLOW, Put.EXPIRED}
+REFUSED = {PutResult.OVERFLOW, PutResult.EXPIRED}
 
 STEPS = st.lists(
     st.one_of(
@@ -61,7 +61,7 @@ def test_a_burst_is_absorbed_by_merging() -> None:
 def test_without_merging_the_bound_is_hard() -> None:
     channel = Channel(LIMITS, never_merge, 1000)
     results = [channel.put(b"x", 0.0) for _ in range(9)]
-    assert results == [Put.STORED] * 8 + [Put.OVERFLOW]
+    assert results == [PutResult.STORED] * 8 + [PutResult.OVERFLOW]
 
 
 def test_merging_alone_does_not_end_congestion() -> None:
@@ -69,8 +69,8 @@ def test_merging_alone_does_not_end_congestion() -> None:
     for _ in range(5):
         channel.put(b"x", 10.0)
     assert channel.congested_since == 10.0 and len(channel) < LIMITS.high_items
-    assert channel.put(b"x", 12.0) is not Put.EXPIRED
-    assert channel.put(b"x", 12.1) is Put.EXPIRED and channel.expired(12.1)
+    assert channel.put(b"x", 12.0) is not PutResult.EXPIRED
+    assert channel.put(b"x", 12.1) is PutResult.EXPIRED and channel.expired(12.1)
 
 
 def test_a_consumer_that_catches_up_ends_it() -> None:
@@ -82,12 +82,12 @@ def test_a_consumer_that_catches_up_ends_it() -> None:
         channel.take()
         assert len(channel) == left
     assert channel.congested_since is None
-    assert channel.put(b"x", 99.0) is Put.STORED
+    assert channel.put(b"x", 99.0) is PutResult.STORED
 
 
 def test_pressure_by_bytes() -> None:
     channel = Channel(LIMITS, never_merge, 1000)
-    assert channel.put(b"x" * 110, 0.0) is Put.STORED
-    assert channel.put(b"x" * 20, 0.0) is Put.STORED and channel.congested_since == 0.0
-    assert channel.put(b"x" * 71, 0.0) is Put.OVERFLOW
-    assert channel.put(b"x" * 70, 0.0) is Put.STORED
+    assert channel.put(b"x" * 110, 0.0) is PutResult.STORED
+    assert channel.put(b"x" * 20, 0.0) is PutResult.STORED and channel.congested_since == 0.0
+    assert channel.put(b"x" * 71, 0.0) is PutResult.OVERFLOW
+    assert channel.put(b"x" * 70, 0.0) is PutResult.STORED

@@ -8,7 +8,7 @@ import pytest
 from libs.tunnel import CloseReason, Route, RouteClosedError, TunnelConfig
 from tests.libs.tunnel.harness import LIMIT_S, concatenate, memory, until
 
-CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, goodbye_s=0.5)
+CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.5)
 
 
 class Heard:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from libs.tunnel import CarrierLostError
-from libs.tunnel.grpc_carrier import ClientCarrier, _Begun
+from libs.tunnel.grpc_carrier import ClientCarrier, _EagerCall
 
 
 class Operation:
@@ -32,7 +32,7 @@ class Operation:
 
 async def test_it_runs_before_anybody_waits() -> None:
     operation = Operation()
-    begun = _Begun(operation())
+    begun = _EagerCall(operation())
     assert operation.begun
     operation.answer.set_result(b"x")
     assert await begun.result() == b"x!"
@@ -45,15 +45,15 @@ async def test_what_has_ended_at_once_is_kept() -> None:
     async def fails() -> int:
         raise ZeroDivisionError
 
-    assert await _Begun(at_once()).result() == 7
+    assert await _EagerCall(at_once()).result() == 7
     with pytest.raises(ZeroDivisionError):
-        await _Begun(fails()).result()
+        await _EagerCall(fails()).result()
 
 
 @pytest.mark.parametrize("steps", [0, 1])
 async def test_who_is_cancelled_cancels_it(steps: int) -> None:
     operation = Operation()
-    begun = _Begun(operation())
+    begun = _EagerCall(operation())
 
     async def wait() -> bytes:
         return await begun.result()
@@ -106,6 +106,6 @@ async def test_a_cancelled_carrier_leaves_no_read_behind() -> None:
     carrier = ClientCarrier(call, "peer")
     assert await carrier.read() == b"a"
     carrier.cancel()
-    assert carrier._ahead is None
+    assert carrier._next_read is None
     with contextlib.suppress(CarrierLostError):
         await carrier.read()

@@ -107,7 +107,7 @@ def test_a_missing_pong_degrades_and_then_loses() -> None:
 def test_own_sleep_is_no_evidence() -> None:
     health = Health(LIMITS)
     health.ping_sent(b"nonce", 0.0)
-    health.forgive(60.0)
+    health.discount_pause(60.0)
     assert health.check(61.0, None)
 
 

@@ -22,7 +22,7 @@ from libs.tunnel import (
 from libs.tunnel.frames import decode, encode, encode_u64
 from tests.libs.tunnel.harness import FAST, LIMIT_S, End, memory, until
 
-CALM = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, goodbye_s=0.3)
+CALM = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.3)
 
 
 async def test_payloads_in_order_both_ways_and_a_quiet_end() -> None:
@@ -424,7 +424,7 @@ class TestEnd:
             pair.dialing.tunnel.close(CloseReason.RETIRED)
             async with asyncio.timeout(LIMIT_S):
                 await pair.dialing.run
-            assert asyncio.get_running_loop().time() - started < 5 * CALM.goodbye_s
+            assert asyncio.get_running_loop().time() - started < 5 * CALM.close_timeout_s
 
     async def test_cancelling_run_releases_everything(self) -> None:
         async with memory(CALM) as pair:
