@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from libs.backoff import Backoff
+
 from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
 from .policy import PoolPolicy
 

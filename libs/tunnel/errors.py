@@ -100,9 +100,7 @@ class TooManyRoutesError(TunnelError):
     """The registry's `max_connections` limit is reached."""
 
     def __init__(self, limit: int) -> None:
-        super().__init__(
-            f"{limit} routes are open, the configured limit: refuse the request or raise max_connections"
-        )
+        super().__init__(f"{limit} routes are open, the configured limit: refuse the request or raise max_connections")
         self.limit = limit
 
 

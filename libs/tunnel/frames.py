@@ -7,7 +7,7 @@ kind requires. `decode` validates the whole frame first, so no part of a corrupt
 
 import struct
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -51,8 +51,6 @@ def checksum(items: Sequence[Item]) -> int:
         pieces.append(payload)
     # Items are mostly small, so one call on a joined copy is faster than two calls per item.
     return zlib.crc32(b"".join(pieces))
-
-
 
 
 def encode(kind: FrameKind, seq: int, items: Sequence[Item]) -> bytes:

@@ -42,7 +42,7 @@ class _EagerCall(Generic[T]):
     A task would be too expensive for every message, and it would not start until the caller next yields.
     """
 
-    __slots__ = ("_awaited", "_ended", "_work")
+    __slots__ = ("_awaited", "_coroutine", "_outcome")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine

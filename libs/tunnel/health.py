@@ -23,7 +23,7 @@ class Degraded(enum.StrEnum):
 class Health:
     """The health of one tunnel, updated by the tunnel's tasks."""
 
-    __slots__ = ("_good", "_limits", "_nonce", "_samples", "_sent_at", "last_rtt", "reasons")
+    __slots__ = ("_good_pings", "_limits", "_nonce", "_samples", "_sent_at", "last_rtt", "reasons")
 
     def __init__(self, limits: HealthLimits) -> None:
         self._limits = limits

@@ -28,7 +28,7 @@ _DATA, _ACK, _CLOSE, _PING = FrameKind.DATA, FrameKind.ACK, FrameKind.CLOSE, Fra
 class Tombstones:
     """Remembers recently closed routes, so that their late payloads are dropped without another close reply."""
 
-    __slots__ = ("_ended", "limit")
+    __slots__ = ("_reasons", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

@@ -62,7 +62,19 @@ class Permit:
 class Route:
     """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
-    __slots__ = ("_first_receipt", "_listener", "_listener_scheduled", "_owner", "_waiter", "closed", "conn_id", "inbound", "on_closed", "outbound", "permit")
+    __slots__ = (
+        "_first_receipt",
+        "_listener",
+        "_listener_scheduled",
+        "_owner",
+        "_waiter",
+        "closed",
+        "conn_id",
+        "inbound",
+        "on_closed",
+        "outbound",
+        "permit",
+    )
 
     def __init__(
         self, conn_id: int, owner: RouteOwner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit

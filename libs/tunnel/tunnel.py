@@ -44,8 +44,6 @@ class Side(enum.Enum):
     ACCEPTING = "accepting"
 
 
-
-
 def _ignore_control(_tunnel: "Tunnel", _payload: bytes) -> None:
     """Discard a control message."""
 
@@ -213,7 +211,12 @@ class Tunnel:
     def accept(self, conn_id: int, payload: bytes) -> bool:
         """Create a route for a payload with a new conn_id. Return False if the id is not acceptable here."""
         handler = self._handlers.accept
-        if handler is None or self.side is not Side.ACCEPTING or conn_id <= self._highest_conn_id or self._closed is not None:
+        if (
+            handler is None
+            or self.side is not Side.ACCEPTING
+            or conn_id <= self._highest_conn_id
+            or self._closed is not None
+        ):
             return False
         self._highest_conn_id = conn_id
         try:
@@ -344,7 +347,9 @@ class Tunnel:
 
     def _drop_congested_routes(self, now: float) -> None:
         """Drop routes that have been congested for too long, even if no further payload arrives for them."""
-        expired = [route for route in self.entry.routes.values() if route.inbound.expired(now) or route.outbound.expired(now)]
+        expired = [
+            route for route in self.entry.routes.values() if route.inbound.expired(now) or route.outbound.expired(now)
+        ]
         for route in expired:
             side = "inbound" if route.inbound.expired(now) else "outbound"
             self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))

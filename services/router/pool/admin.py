@@ -1,6 +1,4 @@
-"""What an operator asks of the tunnel pool: to see it, to take a worker out of use, to make all tunnels anew, to change
-its policy.
-"""
+"""The router's operator RPCs for its pool of tunnels to workers."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from libs.contracts.segue.v1 import router_pb2
 from libs.pool.policy import PoolPolicy
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
-from services.router.pool.status import policy_to_strings, shown
+from services.router.pool.status import policy_to_strings, status_to_proto
 from services.router.pool.worker_pool import WorkerPool
 from services.router.uncovered import Uncovered
 from services.router.workers.monitor import WorkerMonitor
@@ -23,25 +21,25 @@ log = get_logger(__name__)
 
 
 class UnknownEndpointError(ServiceError):
-    """A worker or an address that the pool has not."""
+    """The pool has no endpoint with the given worker id and address."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
 class NoMapError(ServiceError):
-    """There is nothing that could be swapped."""
+    """A swap was requested before the pool received an endpoint map with a worker."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
 
 class InvalidPolicyError(ServiceError):
-    """A knob that does not exist, or a value that it cannot have."""
+    """A pool setting (knob) is unknown or has an invalid value."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class PoolAdmin:
-    """See the module."""
+    """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
 
     def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: Uncovered) -> None:
         self._pool = workers.pool
@@ -49,49 +47,48 @@ class PoolAdmin:
         self._uncovered = uncovered
 
     def get(self) -> router_pb2.GetPoolResponse:
-        """See Router.GetPool."""
-        return router_pb2.GetPoolResponse(pool=shown(self._pool.status(), self._pool.policy))
+        """Return the pool's state, counters and settings."""
+        return router_pb2.GetPoolResponse(pool=status_to_proto(self._pool.status(), self._pool.policy))
 
     def drain(self, request: router_pb2.DrainEndpointRequest) -> router_pb2.DrainEndpointResponse:
-        """See Router.DrainEndpoint. Raises UnknownEndpointError."""
+        """Stop or resume sending new requests to a worker. Raises UnknownEndpointError."""
         worker, address = request.worker, request.address
         keys = {
-            one.key
-            for one in self._pool.status().pool.endpoints
-            if one.key.worker == worker and address in ("", one.key.address)
+            view.key
+            for view in self._pool.status().pool.endpoints
+            if view.key.worker == worker and address in ("", view.key.address)
         }
         if not keys:
             raise UnknownEndpointError(
-                f"worker {worker!r} is not in effect here" + (f" at {address}" if address else ""),
-                remedy="GetPool shows the endpoints in effect",
+                f"worker {worker!r} has no endpoint in this router's pool" + (f" at {address}" if address else ""),
+                remedy="GetPool lists the known endpoints",
                 values={"worker": worker, "address": address},
             )
-        log.info("an operator changes an endpoint's use", worker=worker, address=address, drained=not request.resume)
+        log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
         self._monitor.update_routable(self._pool)
         self._uncovered.changed()
         writers = self._pool.status().pool.writers
-        routes = sum(one.bound for one in writers if one.worker == worker and address in ("", one.address))
+        routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
 
     def swap(self) -> router_pb2.SwapGenerationResponse:
-        """See Router.SwapGeneration. Raises NoMapError."""
+        """Start replacing all tunnels and return the new generation's number. Raises NoMapError."""
         if not self._pool.status().pool.generation:
             raise NoMapError(
                 "there is no endpoint map with a worker yet", remedy="start a worker, or the catalog", retry_after_s=1.0
             )
         self._pool.swap()
-        now = self._pool.status().pool
-        log.info("an operator swaps the tunnels", generation=now.pending.generation if now.pending else now.generation)
-        return router_pb2.SwapGenerationResponse(
-            generation=now.pending.generation if now.pending is not None else now.generation
-        )
+        snapshot = self._pool.status().pool
+        generation = snapshot.pending.generation if snapshot.pending is not None else snapshot.generation
+        log.info("tunnel swap requested by operator", generation=generation)
+        return router_pb2.SwapGenerationResponse(generation=generation)
 
     def set_policy(self, request: router_pb2.SetPoolPolicyRequest) -> router_pb2.SetPoolPolicyResponse:
-        """See Router.SetPoolPolicy. Raises InvalidPolicyError."""
+        """Change all of the given settings, or raise InvalidPolicyError and change none."""
         policy = _updated_policy(self._pool.policy, request.knobs)
         if request.knobs:
-            log.info("an operator changes the pool's policy", **dict(sorted(request.knobs.items())))
+            log.info("pool policy changed by operator", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
             self._monitor.update_routable(self._pool)
             self._uncovered.changed()
@@ -108,7 +105,11 @@ def _updated_policy(policy: PoolPolicy, knobs: Mapping[str, str]) -> PoolPolicy:
         return policy.updated(**{name: value.strip() for name, value in knobs.items()})
     except ValidationError as error:
         problem = error.errors()[0]
-        # A rule that relates two knobs has no location. Its message names both.
-        name = str(problem["loc"][0]) if problem["loc"] else ""
-        message = f"{name} = {problem['input']!r}: {problem['msg']}" if name else str(problem["ctx"]["error"])
-        raise InvalidPolicyError(message, remedy="correct the value; nothing was changed", values=dict(knobs)) from None
+        if problem["loc"]:
+            name = str(problem["loc"][0])
+            message = f"{name} = {problem['input']!r}: {problem['msg']}"
+        else:  # A rule that relates two knobs has no location, but its message names both.
+            message = str(problem["ctx"]["error"])
+            name = next(knob for knob in knobs if knob in message)
+        remedy = "correct the value; nothing was changed"
+        raise InvalidPolicyError(message, remedy=remedy, values={"knob": name}) from None

@@ -1,11 +1,11 @@
-"""The pool's telemetry as a message of the router's contract."""
+"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from libs.contracts.segue.v1 import pool_pb2
-from libs.pool.model import Group
+from libs.pool.model import CellFamily
 from libs.pool.policy import PoolPolicy
 from libs.pool.pool import PoolStatus
 from libs.pool.telemetry import EndpointView, MapView, PendingView, PoolSnapshot, WriterView
@@ -24,8 +24,8 @@ def _format_setting(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def shown(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
-    """All of it."""
+def status_to_proto(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
+    """Build the message, whose fields are documented in `pool.proto`."""
     pool = status.pool
     return pool_pb2.PoolStatus(
         readiness=pool.readiness.state.value,
@@ -35,7 +35,7 @@ def shown(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
         pending=_pending(pool.pending) if pool.pending is not None else None,
         next_reinit_ms=_ms(pool.next_reinit_s),
         missing=_groups(pool.missing_groups),
-        left_missing=_groups(pool.left_missing),
+        missing_at_commit=_groups(pool.missing_at_commit),
         writers=map(_writer, pool.writers),
         endpoints=map(_endpoint, pool.endpoints),
         cells=dict(pool.by_cell),
@@ -49,16 +49,16 @@ def shown(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
 
 
 def _ms(seconds: float | None) -> int:
-    """At least 1 where there is a time, for 0 says that there is none."""
+    """Convert to milliseconds. A duration is at least 1, because 0 means "not set" in the message."""
     return 0 if seconds is None else max(1, round(seconds * 1_000))
 
 
-def _groups(groups: Iterable[Group]) -> list[pool_pb2.CellFamily]:
+def _groups(groups: Iterable[CellFamily]) -> list[pool_pb2.CellFamily]:
     return [pool_pb2.CellFamily(cell=group.cell, family=group.family) for group in groups]
 
 
-def _map(view: MapView) -> pool_pb2.MapCurrency:
-    return pool_pb2.MapCurrency(
+def _map(view: MapView) -> pool_pb2.EndpointMapStatus:
+    return pool_pb2.EndpointMapStatus(
         hash=view.hash,
         revision=view.revision,
         age_ms=_ms(view.age_s),
@@ -73,10 +73,10 @@ def _map(view: MapView) -> pool_pb2.MapCurrency:
 def _pending(view: PendingView) -> pool_pb2.PendingGeneration:
     return pool_pb2.PendingGeneration(
         generation=view.generation,
-        fresh=view.fresh,
+        replace_all=view.replace_all,
         triggers=view.triggers,
         age_ms=_ms(view.age_s),
-        wanted_ms=_ms(view.wanted_s),
+        waiting_ms=_ms(view.waiting_s),
         writers=view.writers,
         deficit=view.deficit,
         ratio=view.ratio,
@@ -94,7 +94,7 @@ def _writer(view: WriterView) -> pool_pb2.PoolWriter:
         cells=view.cells,
         contour=view.contour.value,
         generation=view.generation,
-        epoch=view.incarnation,
+        epoch=view.epoch,
         age_ms=_ms(view.age_s),
         contour_ms=_ms(view.contour_age_s),
         routes=view.bound,
@@ -117,7 +117,7 @@ def _endpoint(view: EndpointView) -> pool_pb2.PoolEndpoint:
         floor=view.floor,
         floor_reason=view.reason.value,
         active=view.active,
-        dialling=view.dialling,
+        dialing=view.dialing,
         failures=view.failures,
         quarantined=view.quarantined,
     )
@@ -138,7 +138,7 @@ def _counters(status: PoolStatus) -> pool_pb2.PoolCounters:
         generations_expired=pool.pendings_expired,
         generations_superseded=pool.pendings_superseded,
         churn_per_writer_hour=pool.churn_per_writer_hour,
-        removals={move.value: count for move, count in pool.removals.items()},
+        removals={transition.value: count for transition, count in pool.removals.items()},
         commits=dict(pool.commits),
         commits_refused={obstacle.value: count for obstacle, count in pool.commits_refused.items()},
         route_ends=status.route_ends,

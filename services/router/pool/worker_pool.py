@@ -1,9 +1,7 @@
-"""Traffic to the workers runs on the tunnel pool (libs.pool): what is the router's about it.
+"""Connect the generic tunnel pool (`libs.pool`) to the router's catalog, gRPC transport and worker monitor.
 
-The endpoint map goes in, one cell for each model of a worker in its zone. Tunnels that come and go, and what their
-control routes say, go to the monitor. An assignment is bound to the process that the policy chose, over whichever
-of its tunnels. A worker that this router must not offer to (an operator drains it, so that its tunnels take no new
-routes) is withheld from the policy; what runs there goes on.
+The catalog's endpoint map tells the pool which workers to dial. Tunnel connects, losses and heartbeats are forwarded to
+the worker monitor. Routing chooses the worker for a request, and the pool only chooses among that worker's tunnels.
 """
 
 from __future__ import annotations
@@ -14,11 +12,10 @@ from contextlib import asynccontextmanager
 
 from libs.controller import catalog_facts
 from libs.controller.wire.merging import merge_deltas
-from libs.pool.effects import Notice, Warn
-from libs.pool.hooks import Hooks, Loss, Writer
+from libs.pool.events import Notice, NoticeKind
 from libs.pool.model import Cell, Endpoint, WorkerTarget
 from libs.pool.policy import PoolPolicy
-from libs.pool.pool import TunnelPool
+from libs.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
 from libs.pool.readiness import Readiness
 from libs.service.channel import open_channel
 from libs.service.logs import get_logger
@@ -29,16 +26,18 @@ from services.router.workers.monitor import WorkerMonitor
 
 SERVICE = "segue.v1.Worker"
 ROUTER_KEY = "segue-router"
-"""Metadata of an Attach call: this process's id, which makes all its tunnels to a worker one pair."""
+"""Metadata key for the router's process id, by which a worker groups the tunnels of one router."""
 
-# What an operator should look at; the rest happens in every rollout.
-_WARNINGS = frozenset({Notice.ENDPOINT_LAPSED, Notice.EMPTY_MAP_REFUSED, Notice.DRAIN_TTL, Notice.COMMIT_LEFT_MISSING})
+# These notices need an operator's attention. The others occur in every rollout.
+_WARNINGS = frozenset(
+    {NoticeKind.ENDPOINT_EXPIRED, NoticeKind.EMPTY_MAP_REFUSED, NoticeKind.DRAIN_TTL, NoticeKind.COMMIT_LEFT_MISSING}
+)
 
 log = get_logger(__name__)
 
 
 class WorkerPool:
-    """See the module. `pool` is entered and left by its owner."""
+    """The router's tunnels to its workers. The owner must enter `pool` as an async context manager."""
 
     def __init__(
         self,
@@ -58,34 +57,34 @@ class WorkerPool:
         hooks = Hooks(
             merge=merge_deltas,
             on_control=self._on_control,
-            on_writer_up=self._up,
-            on_writer_lost=self._lost,
-            on_warning=self._warned,
+            on_writer_up=self._on_writer_up,
+            on_writer_lost=self._on_writer_lost,
+            on_notice=self._on_notice,
             on_readiness=readiness,
             crashed=crashed,
         )
-        self.pool = TunnelPool(registry, self._dial, hooks, policy, config=config)
+        self.pool = TunnelPool(registry, self._connect, hooks, policy, config=config)
         self._addresses: dict[str, list[str]] = {}
 
     def observe(self, endpoints: Sequence[catalog_facts.Endpoint], revision: int) -> None:
-        """The endpoint map as the catalog has it now."""
+        """Give the pool the catalog's complete, current endpoint map."""
         self._addresses.clear()
         for endpoint in endpoints:
             self._addresses.setdefault(endpoint.worker, []).append(endpoint.address)
-        self.pool.observe([pooled(endpoint) for endpoint in endpoints], revision)
+        self.pool.observe([_to_pool_endpoint(endpoint) for endpoint in endpoints], revision)
 
     async def bind(self, worker: str, epoch: int, payload: bytes) -> Route:
-        """A route to that process, its first payload on the way. Raises what TunnelPool.bind does."""
+        """Open a route to a worker process and queue `payload`. Raises the errors of `TunnelPool.bind`."""
         return await self.pool.bind(WorkerTarget(worker, epoch), payload)
 
     def addresses(self, worker: str) -> Sequence[str]:
-        """Where the endpoint map says that the worker listens, but for what an operator has taken out of use."""
+        """Return the worker's addresses in the endpoint map, except those that an operator has drained."""
         drained = self.pool.drained(worker)
         return [address for address in self._addresses.get(worker, ()) if address not in drained]
 
     @asynccontextmanager
-    async def _dial(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
-        # With mutual TLS the worker has to prove that it is the one it claims to be, wherever it listens.
+    async def _connect(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
+        # With mutual TLS, the certificate must name this worker, regardless of its address.
         server_name = endpoint.worker if self._transport.mutual else ""
         channel = open_channel(endpoint.address, self._transport, server_name=server_name)
         try:
@@ -96,15 +95,15 @@ class WorkerPool:
     def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
         self._monitor.control_received(self.pool, tunnel, payload)
 
-    def _up(self, writer: Writer) -> None:
+    def _on_writer_up(self, writer: Writer) -> None:
         endpoint = writer.endpoint
         log.info("worker connected", worker=endpoint.worker, address=endpoint.address, writer=writer.writer)
-        self._monitor.tunnel_opened(self.pool, writer.tunnel, endpoint.worker, endpoint.address, endpoint.incarnation)
+        self._monitor.tunnel_opened(self.pool, writer.tunnel, endpoint.worker, endpoint.address, endpoint.epoch)
 
-    def _lost(self, writer: Writer, loss: Loss) -> None:
-        say, what = (log.info, "tunnel retired") if loss.orderly else (log.warning, "worker disconnected")
-        say(
-            what,
+    def _on_writer_lost(self, writer: Writer, loss: WriterLoss) -> None:
+        emit, message = (log.info, "tunnel retired") if loss.orderly else (log.warning, "worker disconnected")
+        emit(
+            message,
             worker=writer.endpoint.worker,
             writer=writer.writer,
             reason=loss.closed.reason.label,
@@ -112,19 +111,19 @@ class WorkerPool:
         )
         self._monitor.tunnel_closed(writer.tunnel, loss.orderly)
 
-    def _warned(self, warning: Warn) -> None:
-        say = log.warning if warning.kind in _WARNINGS else log.info
-        say("tunnel pool", notice=warning.kind.value, about=warning.about)
-        # What the warning is about is happening just now.
+    def _on_notice(self, notice: Notice) -> None:
+        emit = log.warning if notice.kind in _WARNINGS else log.info
+        emit("tunnel pool", notice=notice.kind.value, detail=notice.detail)
+        # The pool is still applying the change, so check afterwards which workers can take requests.
         asyncio.get_running_loop().call_soon(self._monitor.update_routable, self.pool)
 
 
-def pooled(endpoint: catalog_facts.Endpoint) -> Endpoint:
-    """A worker of the map as an endpoint of the pool."""
-    cells = tuple(cell_of(fingerprint, endpoint.zone) for fingerprint in endpoint.models)
+def _to_pool_endpoint(endpoint: catalog_facts.Endpoint) -> Endpoint:
+    """Convert a catalog endpoint, with one cell for each model that the worker serves."""
+    cells = tuple(_cell_name(fingerprint, endpoint.zone) for fingerprint in endpoint.models)
     return Endpoint(endpoint.worker, endpoint.address, cells, endpoint.epoch, endpoint.family)
 
 
-def cell_of(fingerprint: str, zone: str) -> Cell:
-    """How a cell is spelled: as in the setting `pool_required_cells`."""
+def _cell_name(fingerprint: str, zone: str) -> Cell:
+    """Return the name of a model in a zone, in the format of the `required_cells` setting."""
     return f"{fingerprint}@{zone}"

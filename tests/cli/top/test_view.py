@@ -7,7 +7,7 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from cli.top.view import Sample, format_age, short_cell, render
+from cli.top.view import Sample, format_age, render, short_cell
 from libs.contracts.segue.v1 import pool_pb2 as pb
 
 CELL = "ab" * 32 + "@north"
@@ -26,7 +26,9 @@ def test_screen_shows_coverage_generations_and_counters() -> None:
         readiness="degraded",
         generation=7,
         missing_cells=[CELL],
-        map=pb.EndpointMapStatus(hash="new", committed_hash="old", revision=9, committed_revision=8, empty_refused_ms=65_000),
+        map=pb.EndpointMapStatus(
+            hash="new", committed_hash="old", revision=9, committed_revision=8, empty_refused_ms=65_000
+        ),
         pending=pb.PendingGeneration(generation=8, ratio=0.5, deficit=3, triggers=["map"], obstacle="ratio"),
         missing=[group],
         missing_at_commit=[group],

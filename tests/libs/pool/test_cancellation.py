@@ -1,43 +1,240 @@
-"""Cancellation at every await of a generation's commit, of a replacement, of a bind: all or nothing."""
+"""A generation commit, a writer replacement and a bind are atomic under cancellation.
+
+Each test cancels the operation at its first await, then at its second, and so on until the operation completes.
+"""
 
 import asyncio
+import types
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any
 
 import pytest
 
+from libs.pool.generation import GenerationKey
+from libs.pool.inventory import Contour, Transition
 from libs.pool.model import WorkerTarget
-from tests.libs.pool.cancelling import bind_points, commit_points, map_changes, replacement_points, writers_degrade
-from tests.libs.pool.rig import rig
+from libs.pool.refill import Dial
+from libs.tunnel import Degraded, Registry
+from tests.libs.pool.support.harness import Harness, running_pool
+from tests.libs.tunnel.support.harness import TIMEOUT_S, until
+
+MAX_AWAITS = 200
+GUARD_LOCKS = 3
 
 
-async def test_commit() -> None:
-    assert await commit_points() == 3  # writers -> registry binding -> reinit coordinator, and nothing after
+class YieldingLock(asyncio.Lock):
+    """A lock that suspends even when it is free, so that acquiring it is always a cancellation point."""
+
+    async def acquire(self) -> bool:
+        await asyncio.sleep(0)
+        return await super().acquire()
 
 
-async def test_commit_of_a_map() -> None:
-    assert await commit_points(map_changes, close_covered=True) == 3
+async def cancel_at(position: int, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine, and cancel the current task when it suspends for the `position`-th time."""
+
+    @types.coroutine
+    def drive() -> Generator[Any, Any, Any]:
+        resume, value, suspensions = coroutine.send, None, 0
+        while True:
+            try:
+                awaited = resume(value)
+            except StopIteration as stop:
+                return stop.value
+            suspensions += 1
+            if suspensions == position:
+                asyncio.current_task().cancel()
+            try:
+                resume, value = coroutine.send, (yield awaited)
+            except BaseException as error:
+                resume, value = coroutine.throw, error
+
+    return await drive()
 
 
-async def test_replacement() -> None:
-    assert await replacement_points() == 4  # the first frame, then writers -> registry binding -> reinit coordinator
+def yielding_registry() -> Registry:
+    registry = Registry()
+    registry.binding_lock = YieldingLock()
+    return registry
 
 
-async def test_replacement_of_a_degraded_writer() -> None:
-    assert await replacement_points(writers_degrade, replace_degraded_s=0.01, degraded_clear_pings=1000) == 4
+def use_yielding_guard(harness: Harness) -> None:
+    harness.pool._guard.writers, harness.pool._guard.reinit = YieldingLock(), YieldingLock()
+
+
+def guard_is_free(harness: Harness) -> bool:
+    guard = harness.pool._guard
+    return not guard.held and not any(lock.locked() for lock in (guard.writers, guard.binding, guard.reinit))
+
+
+def swap(harness: Harness) -> None:
+    harness.pool.swap()
+
+
+def remove_last_worker(harness: Harness) -> None:
+    for _ in range(harness.pool.policy.map_stable_snapshots):
+        harness.observe(*(worker.endpoint() for worker in harness.workers[:-1]))
+
+
+@pytest.mark.parametrize("close_covered", [False, True])
+@pytest.mark.parametrize("trigger", [swap, remove_last_worker])
+async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], None], close_covered: bool) -> None:
+    async with running_pool(2, registry=yielding_registry(), close_covered=close_covered) as harness:
+        use_yielding_guard(harness)
+        await harness.wait_connected()
+        pool, core = harness.pool, harness.pool._core
+        keys: list[GenerationKey] = []
+
+        async def intercept(key: GenerationKey) -> None:
+            keys.append(key)
+
+        commit, pool._commit = pool._commit, intercept  # type: ignore[method-assign]
+        trigger(harness)
+        await until(lambda: bool(keys))
+        before = {record.writer: record.contour for record in core.inventory}
+        generation = core.generations.active
+        points = 0
+        for position in range(1, MAX_AWAITS):
+            task = asyncio.ensure_future(cancel_at(position, commit(keys[-1])))
+            await _finished(task)
+            await until(lambda: guard_is_free(harness))
+            if not task.cancelled():
+                task.result()
+                break
+            points += 1
+            after = {record.writer: record.contour for record in core.inventory if record.writer in before}
+            assert after == before, "the commit was partly applied"
+            assert core.generations.active == generation, "the commit was partly applied"
+            assert core.generations.pending is not None
+        assert core.generations.active == generation + 1
+        served = [writer for writer, contour in before.items() if contour is Contour.ACTIVE]
+        old = [record for record in core.inventory if record.writer in served]
+        if trigger is swap:
+            assert all(record.contour is Contour.DRAINING for record in old)
+        core.check_integrity()
+    assert points == GUARD_LOCKS, "a commit must await only the guard's locks"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [{"shadow_writers": 1, "shadow_rotation_s": 0.02}, {"replace_degraded_s": 0.01, "degraded_clear_pings": 1000}],
+    ids=["rotation", "degraded"],
+)
+async def test_cancelled_replacement_restores_the_victim(changes: dict[str, float]) -> None:
+    async with running_pool(1, registry=yielding_registry()) as harness:
+        use_yielding_guard(harness)
+        pool, core = harness.pool, harness.pool._core
+        points: list[tuple[int, bool]] = []
+        failures: list[AssertionError] = []
+        original = pool._run_writer
+        done = asyncio.Event()
+        position = 0
+
+        async def run_writer(dial: Dial) -> None:
+            nonlocal position
+            if dial.replaces is None or done.is_set():
+                return await original(dial)
+            position += 1
+            victim = core.inventory.get(dial.replaces)
+            assert victim is not None
+            counts = core.replacements.counts
+            committed, restored = counts.committed, counts.restored
+            try:
+                assert core.replacements.phase(dial.replaces).value == "preparing"
+                await cancel_at(position, original(dial))
+            finally:
+                replaced = counts.committed > committed
+                points.append((position, replaced))
+                try:
+                    assert guard_is_free(harness), "a lock was not released"
+                    if replaced:
+                        assert victim.contour is Contour.DRAINING
+                        assert victim.last_transition is Transition.REPLACED
+                    else:
+                        # The victim returned to Open, although another successor may have reserved it since.
+                        assert counts.restored == restored + 1, "the victim is not Open again"
+                        assert dial.writer not in dict(core.replacements)
+                        assert victim.active
+                        assert dial.writer not in core.inventory
+                        assert dial.writer not in {writer.writer for writer in pool.writers()}
+                except AssertionError as error:
+                    failures.append(error)
+                if replaced or failures:
+                    done.set()
+            return None
+
+        pool._run_writer = run_writer  # type: ignore[method-assign]
+        # Connect all writers first, so that only replacements use the guard from here on.
+        pool.set_policy(pool.policy.updated(shadow_writers=changes.get("shadow_writers", 0)))
+        await harness.wait_connected(2 + pool.policy.shadow_writers)
+        pool.set_policy(pool.policy.updated(**changes))
+        if pool.policy.replace_degraded_s:
+            pool.writers()[0].tunnel.health.mark(Degraded.PING_SLOW)
+        async with asyncio.timeout(2 * TIMEOUT_S):
+            await done.wait()
+        if failures:
+            raise failures[0]
+        before = [point for point, replaced in points if not replaced]
+        assert before == list(range(1, len(before) + 1))
+        core.check_integrity()
+    assert len(before) == 1 + GUARD_LOCKS, "a replacement must await only the first frame and the guard's locks"
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_bind(waits: bool) -> None:
-    assert await bind_points(waits)
+async def test_cancelled_bind_leaks_nothing(waits: bool) -> None:
+    """With `waits`, the pool has no tunnel, so the bind is cancelled while it is held."""
+    points = 0
+    async with running_pool(1, registry=yielding_registry(), observed=not waits) as harness:
+        if not waits:
+            await harness.wait_connected()
+        bound = 0
+        for position in range(1, MAX_AWAITS):
+            task = asyncio.ensure_future(
+                cancel_at(position, harness.pool.bind(WorkerTarget("w0"), b"x", harness.events.on_closed))
+            )
+            if waits and position > 1:
+                await asyncio.sleep(0.01)
+                if not task.done():
+                    task.cancel()
+            await _finished(task)
+            assert not harness.registry.binding_lock.locked()
+            if task.cancelled():
+                points += 1
+                await harness.assert_no_leaks()
+                if waits and position > 6:
+                    break
+                continue
+            bound += 1
+            task.result().close()
+            break
+        assert bound == (0 if waits else 1)
+        assert harness.pool.status().held == 0, "a cancelled bind is still held"
+        await harness.assert_no_leaks()
+    assert points
 
 
-async def test_bind_waits_for_the_binding_lock() -> None:
-    async with rig(1) as made:
-        await made.full()
-        async with made.pool._guard:
-            waiting = asyncio.create_task(made.pool.bind(WorkerTarget("w0"), b"x"))
+async def _finished(task: asyncio.Task[Any]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_bind_waits_for_the_publication_guard() -> None:
+    async with running_pool(1) as harness:
+        await harness.wait_connected()
+        async with harness.pool._guard:
+            waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
             for _ in range(20):
                 await asyncio.sleep(0)
             assert not waiting.done()
-            assert made.registry.snapshot().routes == 0
+            assert harness.registry.snapshot().routes == 0
         (await waiting).close()
-        await made.assert_rest()
+        await harness.assert_no_leaks()
+
+
+async def test_dial_cancelled_before_its_task_starts_is_retried() -> None:
+    async with running_pool(1, observed=False) as harness:
+        harness.observe_all()
+        harness.pool.drain("w0")
+        harness.pool.drain("w0", drained=False)
+        await harness.wait_connected()

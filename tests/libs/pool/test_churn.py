@@ -1,31 +1,32 @@
-"""Many routes over few writers while workers die, maps swap and policies change: no leak, no duplicate, no loss."""
+"""Many routes share a few real tunnels while workers crash, the map changes and the policy changes."""
 
 import asyncio
 import random
 from collections import Counter
-from dataclasses import replace
+
+import pytest
 
 from libs.pool.model import CellTarget
 from libs.pool.pool import NoCoverageError
 from libs.tunnel import CloseReason, RouteClosedError
-from tests.libs.pool.rig import CALM, Rig, rig
+from tests.libs.pool.support.harness import TEST_POLICY, Harness, running_pool
+from tests.libs.tunnel.support.harness import until
 
-ROUTES = 1000
 TOKENS = 40
 
 
-async def test_real_churn() -> None:
-    """The size in which a suite can afford it; the claim's own run has ten thousand."""
-    async with rig(4, reinit_interval_s=0) as made:
-        await made.full()
+@pytest.mark.slow
+async def test_routes_end_once_and_lose_no_tokens_under_churn(soak: bool) -> None:
+    route_count = 10_000 if soak else 1_000
+    async with running_pool(4, reinit_interval_s=0) as harness:
+        await harness.wait_connected()
         ends: Counter[str] = Counter()
         slots = asyncio.Semaphore(100)
-        done = asyncio.Event()
 
         async def request() -> None:
             async with slots:
                 try:
-                    route = await made.pool.bind(CellTarget("A"), b"stream %d" % TOKENS, made.seen.on_closed)
+                    route = await harness.pool.bind(CellTarget("A"), b"stream %d" % TOKENS, harness.events.on_closed)
                 except NoCoverageError:
                     ends["refused"] += 1
                     return
@@ -41,41 +42,42 @@ async def test_real_churn() -> None:
                     ends["done"] += 1
                     assert received == bytes(range(TOKENS))
 
-        trouble = asyncio.create_task(_trouble(made, done))
+        faults = asyncio.create_task(_inject_faults(harness, ends, route_count))
         async with asyncio.TaskGroup() as group:
-            for _ in range(ROUTES):
+            for _ in range(route_count):
                 group.create_task(request())
-        done.set()
-        await trouble
-        assert sum(ends.values()) == ROUTES
-        assert ends["done"] > ROUTES / 2
-        assert all(len(closes) == 1 for closes in made.seen.closes.values())
-        assert len(made.seen.closes) == ROUTES - ends["refused"]
-        made.observe_all()
-        await made.full()
-        await made.assert_rest()
-        made.pool._core.books.check_integrity()
+        await faults
+        assert sum(ends.values()) == route_count
+        assert ends["done"] > route_count / 2
+        await harness.assert_no_leaks()
+        assert harness.registry.counters.handler_errors == 0
+        assert all(len(closes) == 1 for closes in harness.events.closes.values())
+        assert len(harness.events.closes) == route_count - ends["refused"]
+        harness.observe_all()
+        await harness.wait_connected()
+        await harness.assert_no_leaks()
+        harness.pool._core.check_integrity()
 
 
-async def _trouble(made: Rig, done: asyncio.Event) -> None:
+async def _inject_faults(harness: Harness, ends: Counter[str], route_count: int) -> None:
+    """Apply twenty disruptions, spread evenly over the routes' progress."""
     rng = random.Random(3)
-    policies = [replace(CALM, close_covered=True), replace(CALM, writers_per_endpoint=3), CALM]
+    policies = [TEST_POLICY.updated(close_covered=True), TEST_POLICY.updated(writers_per_endpoint=3), TEST_POLICY]
     for step in range(20):
         kind = step % 4
         if kind == 0:
-            worker = rng.choice(made.workers)
+            worker = rng.choice(harness.workers)
             await worker.kill()
             await asyncio.sleep(0.02)
             await worker.start()
-            made.observe_all()
+            harness.observe_all()
         elif kind == 1:
-            made.pool.swap()
+            harness.pool.swap()
         elif kind == 2:
-            left_out = rng.randrange(len(made.workers))
-            made.observe(*(worker.endpoint() for index, worker in enumerate(made.workers) if index != left_out))
+            left_out = rng.randrange(len(harness.workers))
+            harness.observe(*(worker.endpoint() for index, worker in enumerate(harness.workers) if index != left_out))
         else:
-            made.observe_all()
+            harness.observe_all()
             if policies:
-                made.pool.set_policy(policies.pop(0))
-        await asyncio.sleep(0.03)
-    await done.wait()
+                harness.pool.set_policy(policies.pop(0))
+        await until(lambda step=step: ends.total() >= (step + 1) * route_count // 20)

@@ -1,8 +1,7 @@
-"""A slow consumer pays alone: its route is merged, then dropped with a reason; nobody else waits."""
+"""A slow consumer's payloads are merged and its route is eventually dropped, without affecting other routes."""
 
 import asyncio
 import dataclasses
-import time
 
 import pytest
 
@@ -19,8 +18,9 @@ from libs.tunnel import (
     never_merge,
 )
 from libs.tunnel.writer import Writer
-from tests.libs.tunnel.carriers import pair
-from tests.libs.tunnel.harness import FAST, LIMIT_S, concatenate, memory, until
+from tests.libs.tunnel.support.carriers import pair
+from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until
+from tests.libs.tunnel.support.virtual_time import virtual_time
 
 SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=3000, congested_s=0.15)
 CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.5, route=SMALL)
@@ -33,8 +33,9 @@ async def consume(route: Route, into: list[bytes], pause_s: float = 0.0) -> None
             await asyncio.sleep(pause_s)
 
 
-async def test_a_stopped_consumer_is_dropped_alone_and_at_once_when_nothing_fits() -> None:
-    async with memory(CONFIG) as pair:
+@virtual_time
+async def test_overflow_drops_only_the_stalled_route() -> None:
+    async with memory_tunnels(CONFIG) as pair:
         stopped, stopped_far = await pair.open()
         live = [await pair.open() for _ in range(20)]
         received: list[list[bytes]] = [[] for _ in live]
@@ -47,11 +48,11 @@ async def test_a_stopped_consumer_is_dropped_alone_and_at_once_when_nothing_fits
             await asyncio.sleep(0.001)
         for _, far in live:
             far.close(CloseReason.DONE)
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*consumers)
         assert all(into == [b"%d" % index for index in range(60)] for into in received)
         assert stopped.closed is not None and stopped.closed.reason is CloseReason.RESOURCE_EXHAUSTED
-        # The consumer learns it; the peer learns it and stops; the user's handler was told; each once.
+        # The consumer, the peer and the drop handler are each notified once.
         with pytest.raises(RouteClosedError) as caught:
             await stopped.receive()
         assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
@@ -59,13 +60,14 @@ async def test_a_stopped_consumer_is_dropped_alone_and_at_once_when_nothing_fits
         assert stopped_far.closed.reason is CloseReason.RESOURCE_EXHAUSTED and stopped_far.closed.by_peer
         assert pair.dialing.dropped == [(stopped.conn_id, CloseReason.RESOURCE_EXHAUSTED)]
         assert pair.accepting.dropped == []
-        await pair.dialing.registry.wait_idle(LIMIT_S)
+        await pair.dialing.registry.wait_idle(TIMEOUT_S)
         assert [len(ends) for ends in pair.dialing.closes.values()] == [1] * 21
         assert pair.dialing.registry.counters.routes_closed == {"resource_exhausted": 1, "done": 20}
 
 
+@virtual_time
 async def test_a_burst_is_absorbed_by_merging_without_loss() -> None:
-    async with memory(CONFIG, merge=concatenate) as pair:
+    async with memory_tunnels(CONFIG, merge=concatenate) as pair:
         near, far = await pair.open()
         for _ in range(100):
             far.post(b"0123456789")
@@ -77,8 +79,9 @@ async def test_a_burst_is_absorbed_by_merging_without_loss() -> None:
         assert len(received) <= SMALL.max_items
 
 
-async def test_a_slow_but_steady_consumer_is_merged_and_kept() -> None:
-    async with memory(CONFIG, merge=concatenate) as pair:
+@virtual_time
+async def test_slow_consumer_gets_merged_payloads() -> None:
+    async with memory_tunnels(CONFIG, merge=concatenate) as pair:
         near, far = await pair.open()
         received: list[bytes] = []
         consumer = asyncio.create_task(consume(near, received, pause_s=0.01))
@@ -86,37 +89,40 @@ async def test_a_slow_but_steady_consumer_is_merged_and_kept() -> None:
             far.post(b"%04d" % index)
             await asyncio.sleep(0.001)
         far.close(CloseReason.DONE)
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await consumer
         assert b"".join(received) == b"".join(b"%04d" % index for index in range(400))
         assert len(received) < 400
 
 
-async def test_congestion_that_lasts_drops_even_when_nothing_more_comes() -> None:
-    async with memory(CONFIG) as pair:
+@virtual_time
+async def test_lasting_congestion_drops_a_route_without_further_traffic() -> None:
+    async with memory_tunnels(CONFIG) as pair:
         near, far = await pair.open()
         for _ in range(SMALL.high_items + 1):
             far.post(b"x")
         await until(lambda: near.inbound.congested_since is not None)
-        started = time.monotonic()
+        started = asyncio.get_running_loop().time()
         await until(lambda: near.closed is not None)
         assert near.closed is not None and near.closed.reason is CloseReason.RESOURCE_EXHAUSTED
-        assert time.monotonic() - started >= SMALL.congested_s / 2
+        assert asyncio.get_running_loop().time() - started >= SMALL.congested_s / 2
         assert len(near.inbound) == 0
 
 
-async def test_a_quiet_queue_below_the_watermark_is_never_dropped() -> None:
-    async with memory(CONFIG) as pair:
+@virtual_time
+async def test_buffer_below_the_watermark_never_expires() -> None:
+    async with memory_tunnels(CONFIG) as pair:
         near, far = await pair.open()
         for _ in range(SMALL.high_items):
             far.post(b"x")
         await asyncio.sleep(SMALL.congested_s * 3)
         assert near.closed is None
-        assert [await near.receive(LIMIT_S) for _ in range(SMALL.high_items)] == [b"x"] * SMALL.high_items
+        assert [await near.receive(TIMEOUT_S) for _ in range(SMALL.high_items)] == [b"x"] * SMALL.high_items
 
 
-async def test_bytes_are_bounded_too() -> None:
-    async with memory(CONFIG, merge=concatenate) as pair:
+@virtual_time
+async def test_byte_limit_drops_the_route() -> None:
+    async with memory_tunnels(CONFIG, merge=concatenate) as pair:
         near, far = await pair.open()
         for _ in range(10):
             far.post(b"x" * 1000)
@@ -125,14 +131,13 @@ async def test_bytes_are_bounded_too() -> None:
 
 
 class TestPost:
-    """Outbound: a command channel that is full must not stall whoever posts."""
+    """`Route.post` never blocks, even when the tunnel's send queue is full."""
 
     CONFIG = dataclasses.replace(FAST, command_items=4, route=SMALL)
-    # Whoever is slow here is a busy machine, and nobody expires for it.
-    CALM = dataclasses.replace(CONFIG, route=dataclasses.replace(SMALL, congested_s=LIMIT_S))
 
-    async def test_merges_while_the_carrier_is_stuck_and_loses_nothing(self) -> None:
-        async with memory(self.CALM, merge=concatenate) as pair:
+    @virtual_time
+    async def test_merges_without_loss_while_the_carrier_is_blocked(self) -> None:
+        async with memory_tunnels(self.CONFIG, merge=concatenate) as pair:
             near, far = await pair.open()
             other_near, other_far = await pair.open()
             pair.accepting_carrier.flowing.clear()
@@ -142,17 +147,18 @@ class TestPost:
             far.close(CloseReason.DONE)
             pair.accepting_carrier.flowing.set()
             received: list[bytes] = []
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await consume(near, received)
             assert b"".join(received) == b"".join(b"%02d" % index for index in range(100))
             other_far.close(CloseReason.DONE)
             received = []
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await consume(other_near, received)
             assert b"".join(received) == b"".join(b"%02d" % (99 - index) for index in range(100))
 
-    async def test_past_its_own_bounds_the_route_alone_is_dropped(self) -> None:
-        async with memory(self.CALM, merge=never_merge) as pair:
+    @virtual_time
+    async def test_backlog_overflow_drops_only_its_route(self) -> None:
+        async with memory_tunnels(self.CONFIG, merge=never_merge) as pair:
             near, far = await pair.open()
             bystander_near, bystander_far = await pair.open()
             pair.accepting_carrier.flowing.clear()
@@ -162,20 +168,21 @@ class TestPost:
                 while posted < 1000:
                     far.post(b"x")
                     posted += 1
-            assert posted <= self.CALM.command_items + SMALL.max_items + 1
+            assert posted <= self.CONFIG.command_items + SMALL.max_items + 1
             assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
             bystander_far.post(b"second")
             pair.accepting_carrier.flowing.set()
-            assert await bystander_near.receive(LIMIT_S) == b"first"
-            assert await bystander_near.receive(LIMIT_S) == b"second"
+            assert await bystander_near.receive(TIMEOUT_S) == b"first"
+            assert await bystander_near.receive(TIMEOUT_S) == b"second"
             await until(lambda: near.closed is not None)
             assert (
                 near.closed is not None and near.closed.reason is CloseReason.RESOURCE_EXHAUSTED and near.closed.by_peer
             )
             assert pair.accepting.dropped == [(far.conn_id, CloseReason.RESOURCE_EXHAUSTED)]
 
-    async def test_order_holds_between_try_send_and_post(self) -> None:
-        async with memory(self.CALM, merge=concatenate) as pair:
+    @virtual_time
+    async def test_order_is_kept_between_send_queue_and_backlog(self) -> None:
+        async with memory_tunnels(self.CONFIG, merge=concatenate) as pair:
             near, far = await pair.open()
             expected = bytearray()
             received: list[bytes] = []
@@ -189,27 +196,27 @@ class TestPost:
                 far.post(b"%03d" % index)
                 expected += b"%03d" % index
             far.close(CloseReason.DONE)
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await consumer
             assert b"".join(received) == bytes(expected)
 
 
-async def test_the_writer_never_waits_for_a_stopped_consumer() -> None:
-    """With a carrier that holds one frame, a reader that waited for the stopped route would stop everything."""
-    async with memory(CONFIG, depth=1) as pair:
+@virtual_time
+async def test_stalled_consumer_does_not_block_the_tunnel() -> None:
+    """The carrier buffers one frame, so a reader that waited for the stalled route would block all routes."""
+    async with memory_tunnels(CONFIG, depth=1) as pair:
         stopped, stopped_far = await pair.open()
         near, far = await pair.open()
         for index in range(100):
             if stopped_far.closed is None:
                 stopped_far.post(b"x")
             far.post(b"%d" % index)
-            assert await near.receive(LIMIT_S) == b"%d" % index
+            assert await near.receive(TIMEOUT_S) == b"%d" % index
         assert stopped.closed is not None
         assert stopped.closed == Closed(CloseReason.RESOURCE_EXHAUSTED, stopped.closed.detail)
 
 
-def test_a_waiting_sender_is_woken_when_half_of_the_channel_is_free() -> None:
-    """Not for each payload that leaves: a sender faster than its tunnel would wait, fill one place and wait again."""
+def test_sender_wakes_at_half_capacity() -> None:
     config = dataclasses.replace(TunnelConfig(), command_items=8, max_items=1)
     carrier, _ = pair()
     writer = Writer(carrier, config, Counters(), Health(config.health), lambda: 0.0)

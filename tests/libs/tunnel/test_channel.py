@@ -1,11 +1,11 @@
-"""The bounded merging channel: order and content always, bounds always, refusal loud."""
+"""A route's buffer keeps order and content, stays within its limits and reports every refusal."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from libs.tunnel import ChannelLimits, never_merge
 from libs.tunnel.channel import Channel, PutResult
-from tests.libs.tunnel.harness import concatenate
+from tests.libs.tunnel.support.harness import concatenate
 
 LIMITS = ChannelLimits(max_items=8, max_bytes=200, high_items=4, high_bytes=120, congested_s=2.0)
 REFUSED = {PutResult.OVERFLOW, PutResult.EXPIRED}
@@ -20,17 +20,23 @@ STEPS = st.lists(
 )
 
 
-def picky(first: bytes, second: bytes) -> bytes | None:
-    """Merges only within one kind, as deltas do and a result does not."""
+def merge_same_parity(first: bytes, second: bytes) -> bytes | None:
+    """Merge only some pairs, just as token deltas merge with each other but not with a result."""
     return first + second if (first[0] ^ second[0]) % 2 == 0 else None
 
 
-@given(steps=STEPS, merge=st.sampled_from([concatenate, picky, never_merge]), pace=st.sampled_from([0.0, 0.3]))
-def test_order_content_and_bounds(steps: list[tuple[str, bytes]], merge: object, pace: float) -> None:
+@given(
+    steps=STEPS,
+    merge=st.sampled_from([concatenate, merge_same_parity, never_merge]),
+    interval_s=st.sampled_from([0.0, 0.3]),
+)
+def test_order_content_and_limits_hold_under_random_operations(
+    steps: list[tuple[str, bytes]], merge: object, interval_s: float
+) -> None:
     channel = Channel(LIMITS, merge, 100)  # type: ignore[arg-type]
     stored, taken, now = bytearray(), bytearray(), 0.0
     for step, payload in steps:
-        now += pace
+        now += interval_s
         if step == "put":
             if channel.put(payload, now) in REFUSED:
                 break
@@ -58,7 +64,7 @@ def test_a_burst_is_absorbed_by_merging() -> None:
     assert b"".join(channel.take_all()) == b"x" * 100
 
 
-def test_without_merging_the_bound_is_hard() -> None:
+def test_unmergeable_payloads_overflow_at_the_item_limit() -> None:
     channel = Channel(LIMITS, never_merge, 1000)
     results = [channel.put(b"x", 0.0) for _ in range(9)]
     assert results == [PutResult.STORED] * 8 + [PutResult.OVERFLOW]
@@ -73,19 +79,19 @@ def test_merging_alone_does_not_end_congestion() -> None:
     assert channel.put(b"x", 12.1) is PutResult.EXPIRED and channel.expired(12.1)
 
 
-def test_a_consumer_that_catches_up_ends_it() -> None:
+def test_congestion_ends_when_the_consumer_catches_up() -> None:
     channel = Channel(LIMITS, never_merge, 1000)
     for _ in range(5):
         channel.put(b"x", 10.0)
-    for left in (4, 3, 2):
+    for remaining in (4, 3, 2):
         assert channel.congested_since == 10.0
         channel.take()
-        assert len(channel) == left
+        assert len(channel) == remaining
     assert channel.congested_since is None
     assert channel.put(b"x", 99.0) is PutResult.STORED
 
 
-def test_pressure_by_bytes() -> None:
+def test_byte_limits_cause_congestion_and_overflow() -> None:
     channel = Channel(LIMITS, never_merge, 1000)
     assert channel.put(b"x" * 110, 0.0) is PutResult.STORED
     assert channel.put(b"x" * 20, 0.0) is PutResult.STORED and channel.congested_since == 0.0

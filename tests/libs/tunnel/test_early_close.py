@@ -5,9 +5,11 @@ import asyncio
 import pytest
 
 from libs.tunnel import CloseReason, Handlers, Registry, Side, Tunnel
-from tests.libs.tunnel.carriers import pair
+from tests.libs.tunnel.support.carriers import pair
+from tests.libs.tunnel.support.virtual_time import virtual_time
 
 
+@virtual_time
 async def test_a_tunnel_closed_before_it_runs_sends_the_reason_to_its_peer() -> None:
     async with asyncio.timeout(60), Registry() as registry:
         near, far = pair(64)

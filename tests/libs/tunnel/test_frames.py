@@ -1,4 +1,4 @@
-"""The codec: what goes in comes out, and damage never does."""
+"""The frame codec round-trips valid frames and rejects damaged ones."""
 
 import zlib
 
@@ -27,14 +27,14 @@ CONN_IDS = st.integers(0, 2**64 - 1)
 ITEMS = st.lists(st.tuples(CONN_IDS, st.binary(max_size=64)), min_size=1, max_size=8)
 
 
-def test_enums_mirror_the_contract() -> None:
+def test_enums_match_the_proto() -> None:
     kinds = {f"FRAME_KIND_{kind.name}": kind.value for kind in FrameKind} | {"FRAME_KIND_UNSPECIFIED": 0}
     assert dict(tunnel_pb2.FrameKind.items()) == kinds
     reasons = {f"CLOSE_REASON_{reason.name}": reason.value for reason in CloseReason} | {"CLOSE_REASON_UNSPECIFIED": 0}
     assert dict(tunnel_pb2.CloseReason.items()) == reasons
 
 
-def test_checksum_is_the_contracts() -> None:
+def test_checksum_matches_the_documented_layout() -> None:
     items = [(7, b"abc"), (2**64 - 1, b"")]
     plain = b"\x07" + b"\0" * 7 + b"\x03\0\0\0abc" + b"\xff" * 8 + b"\0" * 4
     assert checksum(items) == zlib.crc32(plain)
@@ -47,10 +47,8 @@ def test_round_trip(items: list[tuple[int, bytes]], seq: int) -> None:
 
 
 @given(items=ITEMS, data=st.data())
-def test_a_damaged_byte_is_found(items: list[tuple[int, bytes]], data: st.DataObject) -> None:
-    """Found by the codec, or by the sequence check that follows it. The kind alone is outside the checksum: a data
-    frame can then only pass for a close whose items all are closes, which no
-    payload of this system is."""
+def test_damaged_byte_is_detected(items: list[tuple[int, bytes]], data: st.DataObject) -> None:
+    """The checksum omits the sequence number, which the reader checks, and the kind, which the shape reveals."""
     good = encode(FrameKind.DATA, 5, items)
     position = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
@@ -67,19 +65,17 @@ def test_a_damaged_byte_is_found(items: list[tuple[int, bytes]], data: st.DataOb
 
 
 @given(items=ITEMS, cut=st.integers(1, 10_000))
-def test_a_truncated_frame_is_found(items: list[tuple[int, bytes]], cut: int) -> None:
+def test_truncated_frame_is_detected(items: list[tuple[int, bytes]], cut: int) -> None:
     good = encode(FrameKind.DATA, 5, items)
     with pytest.raises(CorruptFrameError):
         decode(good[: -min(cut, len(good))], MAX_BYTES, MAX_ITEMS)
 
 
-def test_a_codec_without_the_checksum_lets_damage_through() -> None:
-    """The plant for the property above: it is the checksum that finds a flipped payload bit."""
+def test_checksum_detects_a_changed_payload() -> None:
     good = encode(FrameKind.DATA, 1, [(3, b"payload")])
     bad = good.replace(b"payload", b"paYload")
     with pytest.raises(CorruptFrameError, match="checksum"):
         decode(bad, MAX_BYTES, MAX_ITEMS)
-    assert decode(bad, MAX_BYTES, MAX_ITEMS, lambda _items, _crc: None).items == [(3, b"paYload")]
 
 
 @pytest.mark.parametrize(
@@ -98,12 +94,12 @@ def test_a_codec_without_the_checksum_lets_damage_through() -> None:
         (6, [(1, b"x")]),
     ],
 )
-def test_a_shape_no_kind_has(kind: FrameKind, items: list[tuple[int, bytes]]) -> None:
+def test_invalid_kind_or_shape_is_rejected(kind: FrameKind, items: list[tuple[int, bytes]]) -> None:
     with pytest.raises(CorruptFrameError):
         decode(encode(kind, 1, items), MAX_BYTES, MAX_ITEMS)
 
 
-def test_limits() -> None:
+def test_oversized_frames_are_rejected() -> None:
     with pytest.raises(ProtocolError, match="bytes"):
         decode(encode(FrameKind.DATA, 1, [(1, b"x" * 200)]), 100, MAX_ITEMS)
     with pytest.raises(ProtocolError, match="items"):
@@ -111,13 +107,13 @@ def test_limits() -> None:
 
 
 @given(limit=st.integers(FRAME_OVERHEAD + ITEM_OVERHEAD, 70_000), conn_id=CONN_IDS)
-def test_a_payload_of_the_limit_fits_its_frame(limit: int, conn_id: int) -> None:
+def test_largest_payload_fits_in_a_frame(limit: int, conn_id: int) -> None:
     data = encode(FrameKind.DATA, 2**64 - 1, [(conn_id, b"x" * payload_limit(limit))])
     assert decode(data, limit, 1).items[0][0] == conn_id
 
 
 @given(conn_id=CONN_IDS, size=st.integers(0, 70_000))
-def test_the_largest_allowed_payload_fits_its_frame(conn_id: int, size: int) -> None:
+def test_overhead_constants_are_upper_bounds(conn_id: int, size: int) -> None:
     data = encode(FrameKind.DATA, 2**64 - 1, [(conn_id, b"x" * size)])
     assert len(data) <= size + FRAME_OVERHEAD + ITEM_OVERHEAD
 
@@ -128,12 +124,12 @@ def test_close_round_trip(reason: CloseReason, detail: str) -> None:
     assert (closed.reason, closed.detail, closed.by_peer) == (reason, detail, True)
 
 
-def test_a_close_may_grow_fields() -> None:
+def test_unknown_close_fields_are_ignored() -> None:
     assert decode_close(encode_close(CloseReason.DONE, "x") + b"\x1a\x01y").reason is CloseReason.DONE
 
 
-def test_no_message_of_the_system_reads_as_a_close() -> None:
-    """What tells a damaged kind: payloads on tunnels are oneofs of messages, so their first tag is length-delimited."""
+def test_data_payloads_cannot_be_parsed_as_a_close() -> None:
+    """Every payload field is a message, so none has the wire type of `Close.reason`."""
     for descriptor in (worker_pb2.DESCRIPTOR, router_pb2.DESCRIPTOR):
         for name in ("TunnelMessage", "AttachMessage"):
             message = descriptor.message_types_by_name.get(name)

@@ -1,4 +1,4 @@
-"""Bindings and permits: one active route per conn_id, everything given back, cleanup that cannot be lost."""
+"""The registry binds each conn_id once and releases every route's binding and permit."""
 
 import asyncio
 
@@ -15,13 +15,13 @@ from libs.tunnel import (
     never_merge,
 )
 from libs.tunnel.route import Permit
-from tests.libs.tunnel.harness import LIMIT_S, memory, until
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, memory_tunnels, until
 
 DONE = Closed(CloseReason.DONE)
 
 
-class Owner:
-    """Stands for a tunnel where only the id is asked for."""
+class FakeTunnel:
+    """A route owner that provides only the tunnel id."""
 
     def __init__(self, entry: TunnelEntry) -> None:
         self.tunnel_id = entry.tunnel_id
@@ -30,7 +30,7 @@ class Owner:
 def lease(registry: Registry, entry: TunnelEntry, conn_id: int | None = None) -> Route:
     number = registry.next_conn_id() if conn_id is None else conn_id
     permit = registry.lease()
-    return Route(number, Owner(entry), ChannelLimits(), never_merge, 1000, permit)  # type: ignore[arg-type]
+    return Route(number, FakeTunnel(entry), ChannelLimits(), never_merge, 1000, permit)  # type: ignore[arg-type]
 
 
 def attached(registry: Registry) -> TunnelEntry:
@@ -41,20 +41,20 @@ def attached(registry: Registry) -> TunnelEntry:
 
 async def test_one_active_route_per_conn_id() -> None:
     async with Registry() as registry:
-        one, two = attached(registry), attached(registry)
-        route = lease(registry, one, 7)
-        registry.bind(one, route)
-        second = lease(registry, one, 7)
+        first_entry, second_entry = attached(registry), attached(registry)
+        route = lease(registry, first_entry, 7)
+        registry.bind(first_entry, route)
+        second = lease(registry, first_entry, 7)
         with pytest.raises(KeyError):
-            registry.bind(one, second)
+            registry.bind(first_entry, second)
         second.permit.release()
-        # Another peer's process may use the same number.
-        other = lease(registry, two, 7)
-        registry.bind(two, other)
+        # A different peer may use the same conn_id.
+        other = lease(registry, second_entry, 7)
+        registry.bind(second_entry, other)
         assert registry.snapshot().routes == 2
-        registry.drop(one, route, DONE, False, 1.0)
-        registry.drop(two, other, DONE, False, 1.0)
-        await registry.wait_idle(LIMIT_S)
+        registry.drop(first_entry, route, DONE, False, 1.0)
+        registry.drop(second_entry, other, DONE, False, 1.0)
+        await registry.wait_idle(TIMEOUT_S)
 
 
 async def test_conn_ids_and_tunnel_ids_are_never_reused() -> None:
@@ -65,26 +65,26 @@ async def test_conn_ids_and_tunnel_ids_are_never_reused() -> None:
         assert attached(registry).tunnel_id != first.tunnel_id
 
 
-async def test_drop_is_synchronous_and_idempotent_cleanup_follows() -> None:
+async def test_drop_is_immediate_and_cleanup_runs_once() -> None:
     async with Registry() as registry:
         entry = attached(registry)
         route = lease(registry, entry)
-        told: list[Closed] = []
-        route.on_closed = lambda _route, closed: told.append(closed)
+        notified: list[Closed] = []
+        route.on_closed = lambda _route, closed: notified.append(closed)
         registry.bind(entry, route)
         assert registry.drop(entry, route, DONE, False, 1.0)
-        held = registry.snapshot()
-        assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 1, 1, 1)
+        usage = registry.snapshot()
+        assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 1, 1, 1)
         assert entry.routes == {} and entry.idle_since == 1.0
         assert not registry.drop(entry, route, Closed(CloseReason.CANCELLED), False, 2.0)
-        await registry.wait_idle(LIMIT_S)
-        assert told == [DONE]
-        held = registry.snapshot()
-        assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 0, 0, 0)
+        await registry.wait_idle(TIMEOUT_S)
+        assert notified == [DONE]
+        usage = registry.snapshot()
+        assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
 
 
-async def test_a_held_binding_lock_delays_unbinding_and_binding_but_not_the_drop() -> None:
-    async with memory() as pair:
+async def test_binding_lock_delays_open_and_cleanup_but_not_drop() -> None:
+    async with memory_tunnels(TOLERANT) as pair:
         registry = pair.dialing.registry
         near, _ = await pair.open()
         async with registry.binding_lock:
@@ -92,16 +92,16 @@ async def test_a_held_binding_lock_delays_unbinding_and_binding_but_not_the_drop
             opening = asyncio.create_task(pair.dialing.tunnel.open(b"x"))
             for _ in range(5):
                 await asyncio.sleep(0)
-            held = registry.snapshot()
-            assert (held.routes, held.bindings, held.permits) == (0, 1, 1)
+            usage = registry.snapshot()
+            assert (usage.routes, usage.bindings, usage.permits) == (0, 1, 1)
             assert not opening.done()
         second = await opening
         second.close()
-        await registry.wait_idle(LIMIT_S)
+        await registry.wait_idle(TIMEOUT_S)
 
 
 async def test_cancelling_an_open_that_waits_for_the_lock_leaks_nothing() -> None:
-    async with memory() as pair:
+    async with memory_tunnels(TOLERANT) as pair:
         registry = pair.dialing.registry
         async with registry.binding_lock:
             opening = [asyncio.create_task(pair.dialing.tunnel.open(b"x")) for _ in range(10)]
@@ -109,7 +109,7 @@ async def test_cancelling_an_open_that_waits_for_the_lock_leaks_nothing() -> Non
             for task in opening:
                 task.cancel()
             await asyncio.gather(*opening, return_exceptions=True)
-        pair.dialing.assert_rest()
+        pair.dialing.assert_no_leaks()
         near, _ = await pair.open()
         near.close()
 
@@ -117,18 +117,18 @@ async def test_cancelling_an_open_that_waits_for_the_lock_leaks_nothing() -> Non
 async def test_losing_a_tunnel_ends_each_of_its_routes_once() -> None:
     async with Registry() as registry:
         lost, kept = attached(registry), attached(registry)
-        told: list[int] = []
+        notified: list[int] = []
         routes = [lease(registry, lost) for _ in range(1000)]
         other = lease(registry, kept)
         for route in routes:
-            route.on_closed = lambda route, _closed: told.append(route.conn_id)
+            route.on_closed = lambda route, _closed: notified.append(route.conn_id)
             registry.bind(lost, route)
         registry.bind(kept, other)
         registry.drop(lost, routes[0], DONE, False, 1.0)
         for _ in range(2):
             registry.detach(lost, Closed(CloseReason.PEER_LOST), 2.0)
         await until(lambda: registry.snapshot().permits == 1)
-        assert sorted(told) == sorted(route.conn_id for route in routes)
+        assert sorted(notified) == sorted(route.conn_id for route in routes)
         assert not any(tunnel_id == lost.tunnel_id for tunnel_id, _ in registry.bindings)
         assert registry.counters.routes_closed == {"done": 1, "peer_lost": 999}
         with pytest.raises(KeyError, match="gone"):
@@ -136,37 +136,37 @@ async def test_losing_a_tunnel_ends_each_of_its_routes_once() -> None:
         registry.drop(kept, other, DONE, False, 3.0)
 
 
-async def test_an_owner_that_raises_costs_nobody_a_permit() -> None:
+async def test_failing_on_closed_still_releases_the_permit() -> None:
     async with Registry() as registry:
         entry = attached(registry)
 
         def fail(_route: Route, _closed: Closed) -> None:
-            raise ValueError("planted")
+            raise ValueError("injected")
 
-        told: list[int] = []
+        notified: list[int] = []
         for index in range(10):
             route = lease(registry, entry)
-            route.on_closed = fail if index % 2 else (lambda route, _closed: told.append(route.conn_id))
+            route.on_closed = fail if index % 2 else (lambda route, _closed: notified.append(route.conn_id))
             registry.bind(entry, route)
         registry.detach(entry, DONE, 0.0)
-        await registry.wait_idle(LIMIT_S)
-        assert len(told) == 5 and registry.counters.handler_errors == 5
+        await registry.wait_idle(TIMEOUT_S)
+        assert len(notified) == 5 and registry.counters.handler_errors == 5
 
 
-async def test_no_ceiling_means_none() -> None:
+async def test_zero_max_connections_means_unlimited() -> None:
     async with Registry(max_connections=0) as registry:
         entry = attached(registry)
         for _ in range(5000):
             registry.bind(entry, lease(registry, entry))
         registry.detach(entry, DONE, 0.0)
-        await registry.wait_idle(LIMIT_S)
+        await registry.wait_idle(TIMEOUT_S)
 
 
-async def test_a_ceiling_keeps_headroom_for_cleanup() -> None:
+async def test_connection_limit_leaves_headroom_for_cleanup() -> None:
     async with Registry(max_connections=2, cleanup_headroom=2) as registry:
         entry = attached(registry)
         async with registry.binding_lock:
-            # Cleanup cannot go on: closed routes still hold their permits.
+            # The lock blocks cleanup, so closed routes keep their permits.
             for _ in range(4):
                 route = lease(registry, entry)
                 registry.bind(entry, route)
@@ -174,7 +174,7 @@ async def test_a_ceiling_keeps_headroom_for_cleanup() -> None:
             assert registry.snapshot().permits == 4
             with pytest.raises(TooManyRoutesError):
                 registry.lease()
-        await registry.wait_idle(LIMIT_S)
+        await registry.wait_idle(TIMEOUT_S)
         for _ in range(2):
             registry.bind(entry, lease(registry, entry))
         with pytest.raises(TooManyRoutesError):
@@ -183,23 +183,23 @@ async def test_a_ceiling_keeps_headroom_for_cleanup() -> None:
         assert registry.counters.too_many_routes == 2
 
 
-async def test_leaving_the_registry_finishes_what_is_left() -> None:
-    told: list[int] = []
+async def test_exit_completes_pending_cleanups() -> None:
+    notified: list[int] = []
     async with Registry() as registry:
         entry = attached(registry)
         for _ in range(600):
             route = lease(registry, entry)
-            route.on_closed = lambda route, _closed: told.append(route.conn_id)
+            route.on_closed = lambda route, _closed: notified.append(route.conn_id)
             registry.bind(entry, route)
         registry.detach(entry, DONE, 0.0)
-    assert len(told) == 600
-    held = registry.snapshot()
-    assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 0, 0, 0)
+    assert len(notified) == 600
+    usage = registry.snapshot()
+    assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
     with pytest.raises(RuntimeError):
         registry.lease()
 
 
-def test_a_permit_is_given_back_once() -> None:
+def test_permit_release_is_idempotent() -> None:
     count: list[int] = []
     permit = Permit(lambda: count.append(1))
     permit.release()

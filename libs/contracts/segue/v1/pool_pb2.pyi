@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PoolStatus(_message.Message):
-    __slots__ = ("readiness", "missing_cells", "generation", "map", "pending", "next_reinit_ms", "missing", "left_missing", "writers", "endpoints", "cells", "counters", "routes", "bindings", "permits", "held", "policy")
+    __slots__ = ("readiness", "missing_cells", "generation", "map", "pending", "next_reinit_ms", "missing", "missing_at_commit", "writers", "endpoints", "cells", "counters", "routes", "bindings", "permits", "held", "policy")
     class CellsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -29,7 +29,7 @@ class PoolStatus(_message.Message):
     PENDING_FIELD_NUMBER: _ClassVar[int]
     NEXT_REINIT_MS_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
-    LEFT_MISSING_FIELD_NUMBER: _ClassVar[int]
+    MISSING_AT_COMMIT_FIELD_NUMBER: _ClassVar[int]
     WRITERS_FIELD_NUMBER: _ClassVar[int]
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     CELLS_FIELD_NUMBER: _ClassVar[int]
@@ -42,11 +42,11 @@ class PoolStatus(_message.Message):
     readiness: str
     missing_cells: _containers.RepeatedScalarFieldContainer[str]
     generation: int
-    map: MapCurrency
+    map: EndpointMapStatus
     pending: PendingGeneration
     next_reinit_ms: int
     missing: _containers.RepeatedCompositeFieldContainer[CellFamily]
-    left_missing: _containers.RepeatedCompositeFieldContainer[CellFamily]
+    missing_at_commit: _containers.RepeatedCompositeFieldContainer[CellFamily]
     writers: _containers.RepeatedCompositeFieldContainer[PoolWriter]
     endpoints: _containers.RepeatedCompositeFieldContainer[PoolEndpoint]
     cells: _containers.ScalarMap[str, int]
@@ -56,9 +56,9 @@ class PoolStatus(_message.Message):
     permits: int
     held: int
     policy: _containers.ScalarMap[str, str]
-    def __init__(self, readiness: _Optional[str] = ..., missing_cells: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., map: _Optional[_Union[MapCurrency, _Mapping]] = ..., pending: _Optional[_Union[PendingGeneration, _Mapping]] = ..., next_reinit_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., left_missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., writers: _Optional[_Iterable[_Union[PoolWriter, _Mapping]]] = ..., endpoints: _Optional[_Iterable[_Union[PoolEndpoint, _Mapping]]] = ..., cells: _Optional[_Mapping[str, int]] = ..., counters: _Optional[_Union[PoolCounters, _Mapping]] = ..., routes: _Optional[int] = ..., bindings: _Optional[int] = ..., permits: _Optional[int] = ..., held: _Optional[int] = ..., policy: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, readiness: _Optional[str] = ..., missing_cells: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., map: _Optional[_Union[EndpointMapStatus, _Mapping]] = ..., pending: _Optional[_Union[PendingGeneration, _Mapping]] = ..., next_reinit_ms: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., missing_at_commit: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., writers: _Optional[_Iterable[_Union[PoolWriter, _Mapping]]] = ..., endpoints: _Optional[_Iterable[_Union[PoolEndpoint, _Mapping]]] = ..., cells: _Optional[_Mapping[str, int]] = ..., counters: _Optional[_Union[PoolCounters, _Mapping]] = ..., routes: _Optional[int] = ..., bindings: _Optional[int] = ..., permits: _Optional[int] = ..., held: _Optional[int] = ..., policy: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
-class MapCurrency(_message.Message):
+class EndpointMapStatus(_message.Message):
     __slots__ = ("hash", "revision", "age_ms", "committed_hash", "committed_revision", "revision_read", "read_age_ms", "empty_refused_ms")
     HASH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -79,28 +79,28 @@ class MapCurrency(_message.Message):
     def __init__(self, hash: _Optional[str] = ..., revision: _Optional[int] = ..., age_ms: _Optional[int] = ..., committed_hash: _Optional[str] = ..., committed_revision: _Optional[int] = ..., revision_read: _Optional[int] = ..., read_age_ms: _Optional[int] = ..., empty_refused_ms: _Optional[int] = ...) -> None: ...
 
 class PendingGeneration(_message.Message):
-    __slots__ = ("generation", "fresh", "triggers", "age_ms", "wanted_ms", "writers", "deficit", "ratio", "missing", "obstacle")
+    __slots__ = ("generation", "replace_all", "triggers", "age_ms", "waiting_ms", "writers", "deficit", "ratio", "missing", "obstacle")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
-    FRESH_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_ALL_FIELD_NUMBER: _ClassVar[int]
     TRIGGERS_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    WANTED_MS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_MS_FIELD_NUMBER: _ClassVar[int]
     WRITERS_FIELD_NUMBER: _ClassVar[int]
     DEFICIT_FIELD_NUMBER: _ClassVar[int]
     RATIO_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     generation: int
-    fresh: bool
+    replace_all: bool
     triggers: _containers.RepeatedScalarFieldContainer[str]
     age_ms: int
-    wanted_ms: int
+    waiting_ms: int
     writers: int
     deficit: int
     ratio: float
     missing: _containers.RepeatedCompositeFieldContainer[CellFamily]
     obstacle: str
-    def __init__(self, generation: _Optional[int] = ..., fresh: _Optional[bool] = ..., triggers: _Optional[_Iterable[str]] = ..., age_ms: _Optional[int] = ..., wanted_ms: _Optional[int] = ..., writers: _Optional[int] = ..., deficit: _Optional[int] = ..., ratio: _Optional[float] = ..., missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., obstacle: _Optional[str] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., replace_all: _Optional[bool] = ..., triggers: _Optional[_Iterable[str]] = ..., age_ms: _Optional[int] = ..., waiting_ms: _Optional[int] = ..., writers: _Optional[int] = ..., deficit: _Optional[int] = ..., ratio: _Optional[float] = ..., missing: _Optional[_Iterable[_Union[CellFamily, _Mapping]]] = ..., obstacle: _Optional[str] = ...) -> None: ...
 
 class CellFamily(_message.Message):
     __slots__ = ("cell", "family")
@@ -147,7 +147,7 @@ class PoolWriter(_message.Message):
     def __init__(self, id: _Optional[int] = ..., worker: _Optional[str] = ..., address: _Optional[str] = ..., family: _Optional[str] = ..., cells: _Optional[_Iterable[str]] = ..., contour: _Optional[str] = ..., generation: _Optional[int] = ..., epoch: _Optional[int] = ..., age_ms: _Optional[int] = ..., contour_ms: _Optional[int] = ..., routes: _Optional[int] = ..., idle_ms: _Optional[int] = ..., degraded: _Optional[_Iterable[str]] = ..., replacement: _Optional[str] = ..., fallback: _Optional[bool] = ..., closing: _Optional[str] = ...) -> None: ...
 
 class PoolEndpoint(_message.Message):
-    __slots__ = ("worker", "address", "cells", "listed", "vanished_ms", "drained", "floor", "floor_reason", "active", "dialling", "failures", "quarantined")
+    __slots__ = ("worker", "address", "cells", "listed", "vanished_ms", "drained", "floor", "floor_reason", "active", "dialing", "failures", "quarantined")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CELLS_FIELD_NUMBER: _ClassVar[int]
@@ -157,7 +157,7 @@ class PoolEndpoint(_message.Message):
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     FLOOR_REASON_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
-    DIALLING_FIELD_NUMBER: _ClassVar[int]
+    DIALING_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     QUARANTINED_FIELD_NUMBER: _ClassVar[int]
     worker: str
@@ -169,10 +169,10 @@ class PoolEndpoint(_message.Message):
     floor: int
     floor_reason: str
     active: int
-    dialling: int
+    dialing: int
     failures: int
     quarantined: bool
-    def __init__(self, worker: _Optional[str] = ..., address: _Optional[str] = ..., cells: _Optional[_Iterable[str]] = ..., listed: _Optional[bool] = ..., vanished_ms: _Optional[int] = ..., drained: _Optional[bool] = ..., floor: _Optional[int] = ..., floor_reason: _Optional[str] = ..., active: _Optional[int] = ..., dialling: _Optional[int] = ..., failures: _Optional[int] = ..., quarantined: _Optional[bool] = ...) -> None: ...
+    def __init__(self, worker: _Optional[str] = ..., address: _Optional[str] = ..., cells: _Optional[_Iterable[str]] = ..., listed: _Optional[bool] = ..., vanished_ms: _Optional[int] = ..., drained: _Optional[bool] = ..., floor: _Optional[int] = ..., floor_reason: _Optional[str] = ..., active: _Optional[int] = ..., dialing: _Optional[int] = ..., failures: _Optional[int] = ..., quarantined: _Optional[bool] = ...) -> None: ...
 
 class PoolCounters(_message.Message):
     __slots__ = ("dials", "dial_failures", "dials_stale", "flaps", "quarantines", "probes", "connects", "reconnects", "floor_switches", "generations_expired", "generations_superseded", "churn_per_writer_hour", "removals", "commits", "commits_refused", "route_ends", "dropped")

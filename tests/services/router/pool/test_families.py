@@ -11,7 +11,7 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2, router_pb2
 from libs.controller.discovery import Rejection
-from libs.pool.contours import Contour
+from libs.pool.inventory import Contour
 from libs.tunnel import Registry
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker

@@ -1,28 +1,23 @@
-"""Echo workers behind real sockets, and a pool that dials them."""
+"""A tunnel pool connected to in-process echo workers over real gRPC sockets."""
 
 import asyncio
 import random
-import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
 
 import grpc.aio
 
-from libs.pool.hooks import Hooks, WriterLoss, Writer
 from libs.pool.model import Endpoint
 from libs.pool.policy import FloorMode, PoolPolicy
-from libs.pool.pool import TunnelPool
+from libs.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
 from libs.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from libs.tunnel.grpc_carrier import Context, dial, serve_tunnel
-from tests.libs.tunnel.harness import FAST, LIMIT_S
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until
 from tests.support.attach_server import SERVICE, attach_server
 
-T = TypeVar("T")
-
-# Nothing periodic, every wait short.
-CALM = PoolPolicy(
+# A fixed number of tunnels, no periodic swaps and fast reconnects.
+TEST_POLICY = PoolPolicy(
     floor_mode=FloorMode.STATIC,
     reinit_interval_s=0,
     keepalive_s=0.2,
@@ -33,21 +28,15 @@ CALM = PoolPolicy(
     flap_s=0,
     map_coalesce_s=0.02,
     endpoint_grace_s=0.3,
-    no_coverage_wait_s=5.0,
-    connect_s=5.0,
+    no_coverage_wait_s=TIMEOUT_S,
+    connect_timeout_s=TIMEOUT_S,
     partial_after_s=0.2,
     recovery_grace_s=0,
 )
 
 
-def joined(first: bytes, second: bytes) -> bytes | None:
-    """Echoed payloads are runs of tokens."""
-    return first + second
-
-
 class EchoWorker:
-    """Serves Attach: sends every payload of a route back, ends the route on b"bye"; b"stream N" is answered by N
-    tokens and the end."""
+    """Echoes each route's payloads until b"bye". A first payload of b"stream N" gets N one-byte tokens instead."""
 
     def __init__(self, name: str, host: str = "127.0.0.1") -> None:
         self.name, self.host, self.port = name, host, 0
@@ -65,13 +54,15 @@ class EchoWorker:
         return Endpoint(self.name, self.address, cells or ("A",), self.epoch)
 
     async def start(self) -> None:
-        """A new process, as far as anybody can see."""
+        """Start listening with a new epoch, on the same port as before."""
         self.epoch += 1
         self._registry = registry = Registry()
         await registry.__aenter__()
 
         async def attach(carrier: Carrier, context: Context) -> None:
-            tunnel = Tunnel(carrier, registry, Side.ACCEPTING, Handlers(merge=joined, accept=self._accept), FAST)
+            tunnel = Tunnel(
+                carrier, registry, Side.ACCEPTING, Handlers(merge=concatenate, accept=self._accept), TOLERANT
+            )
             self.tunnels.append(tunnel)
             await serve_tunnel(tunnel, context)
 
@@ -81,7 +72,7 @@ class EchoWorker:
         self._server = server
 
     async def kill(self) -> None:
-        """At once, nothing said."""
+        """Stop without closing tunnels gracefully, like a crash."""
         server, self._server = self._server, None
         if server is not None:
             await server.stop(None)
@@ -94,13 +85,11 @@ class EchoWorker:
         self.tunnels.clear()
 
     async def leave(self) -> None:
-        """In order: says goodbye on every tunnel."""
+        """Close all tunnels gracefully and stop."""
         for tunnel in self.tunnels:
             tunnel.close(CloseReason.SHUTDOWN, "the worker leaves")
-        async with asyncio.timeout(LIMIT_S):
-            while any(tunnel.routes or tunnel.closed is None for tunnel in self.tunnels):  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
-        await asyncio.sleep(0.05)
+        assert self._server is not None
+        await self._server.stop(TIMEOUT_S)
         await self.kill()
 
     def _accept(self, route: Route, payload: bytes) -> None:
@@ -117,20 +106,19 @@ class EchoWorker:
                 route.close(CloseReason.DONE)
                 return
             route.post(payload)
-            async for more in route:
-                if more == b"bye":
+            async for message in route:
+                if message == b"bye":
                     route.close(CloseReason.DONE)
                     return
-                route.post(more)
+                route.post(message)
         except RouteClosedError:
             return
 
 
 @dataclass
-class Seen:
-    """What the pool told its user."""
+class HookRecorder:
+    """Records the pool's callbacks."""
 
-    up: list[Writer] = field(default_factory=list)
     lost: list[tuple[Writer, WriterLoss]] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
     crashes: list[BaseException] = field(default_factory=list)
@@ -142,10 +130,9 @@ class Seen:
 
     def hooks(self) -> Hooks:
         return Hooks(
-            merge=joined,
-            on_writer_up=self.up.append,
+            merge=concatenate,
             on_writer_lost=lambda writer, loss: self.lost.append((writer, loss)),
-            on_notice=lambda warning: self.notices.append(warning.kind.value),
+            on_notice=lambda notice: self.notices.append(notice.kind.value),
             on_route_dropped=lambda conn_id, _reason: self.dropped.append(conn_id),
             crashed=self.crashes.append,
         )
@@ -153,18 +140,18 @@ class Seen:
 
 @asynccontextmanager
 async def dial_endpoint(endpoint: Endpoint) -> AsyncIterator[Carrier]:
-    """What a service hands in."""
+    """Open an Attach stream on its own TCP connection."""
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(endpoint.address, options=options) as channel:
         yield dial(channel, endpoint.address, SERVICE)
 
 
 @dataclass
-class Rig:
+class Harness:
     pool: TunnelPool
     registry: Registry
     workers: list[EchoWorker]
-    seen: Seen
+    events: HookRecorder
     revision: int = 0
 
     def observe(self, *endpoints: Endpoint) -> None:
@@ -174,40 +161,35 @@ class Rig:
     def observe_all(self) -> None:
         self.observe(*(worker.endpoint() for worker in self.workers))
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(LIMIT_S):
-            while not condition():  # noqa: ASYNC110 - any condition
-                await asyncio.sleep(0.002)
-
-    async def full(self, each: int = 2) -> None:
-        """Every worker has its tunnels."""
-        await self.until(lambda: all(self.active(worker) == each for worker in self.workers))
+    async def wait_connected(self, per_worker: int = 2) -> None:
+        """Wait until every worker has `per_worker` active tunnels."""
+        await until(lambda: all(self.active(worker) == per_worker for worker in self.workers))
 
     def active(self, worker: EchoWorker) -> int:
         return sum(view.active for view in self.pool.status().pool.endpoints if view.key.worker == worker.name)
 
-    async def assert_rest(self) -> None:
-        await self.registry.wait_idle(LIMIT_S)
+    async def assert_no_leaks(self) -> None:
+        await self.registry.wait_idle(TIMEOUT_S)
         status = self.pool.status()
         assert (status.routes, status.bindings, status.permits, status.pool.bound) == (0, 0, 0, 0)
-        assert not self.seen.crashes
+        assert not self.events.crashes
 
 
 @asynccontextmanager
-async def rig(
+async def running_pool(
     count: int = 2,
-    policy: PoolPolicy = CALM,
+    policy: PoolPolicy = TEST_POLICY,
     *,
     hosts: tuple[str, ...] = ("127.0.0.1",),
     observed: bool = True,
     registry: Registry | None = None,
     **changes: object,
-) -> AsyncIterator[Rig]:
-    """Running workers and a pool that has their map."""
+) -> AsyncIterator[Harness]:
+    """Start `count` workers and a pool. `changes` override the policy, and `observed` publishes the endpoint map."""
     workers = [EchoWorker(f"w{index}", host) for index in range(count) for host in hosts]
     registry = registry or Registry()
-    seen = Seen()
-    async with asyncio.timeout(60):
+    events = HookRecorder()
+    async with asyncio.timeout(3 * TIMEOUT_S):
         for worker in workers:
             await worker.start()
         try:
@@ -215,55 +197,17 @@ async def rig(
                 pool = TunnelPool(
                     registry,
                     dial_endpoint,
-                    seen.hooks(),
-                    replace(policy, **changes),  # type: ignore[arg-type]
-                    config=FAST,
+                    events.hooks(),
+                    policy.updated(**changes),
+                    config=TOLERANT,
                     rng=random.Random(7),
                 )
                 async with pool:
-                    made = Rig(pool, registry, workers, seen)
+                    harness = Harness(pool, registry, workers, events)
                     if observed:
-                        made.observe_all()
-                    yield made
-                assert not seen.crashes
+                        harness.observe_all()
+                    yield harness
+                assert not events.crashes
         finally:
             for worker in workers:
                 await worker.kill()
-
-
-class SlowLock(asyncio.Lock):
-    """A lock that always suspends whoever takes it: its waits exist even where nobody holds it."""
-
-    async def acquire(self) -> bool:  # type: ignore[override]
-        await asyncio.sleep(0)
-        return await super().acquire()
-
-
-class Suspensions:
-    """Counts the points at which a coroutine awaits, and cancels its task at one of them, as anybody might."""
-
-    def __init__(self, cancel_at: int = 0) -> None:
-        self.count = 0
-        self.cancel_at = cancel_at
-
-    def __call__(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        return self._drive(work)
-
-    @types.coroutine
-    def _drive(self, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        send: Callable[[], Any] = lambda: work.send(None)  # noqa: E731
-        while True:
-            try:
-                awaited = send()
-            except StopIteration as stop:
-                return stop.value  # type: ignore[no-any-return]
-            self.count += 1
-            if self.count == self.cancel_at:
-                task = asyncio.current_task()
-                assert task is not None
-                task.cancel()
-            try:
-                got = yield awaited
-                send = lambda got=got: work.send(got)  # noqa: E731
-            except BaseException as error:
-                send = lambda error=error: work.throw(error)  # noqa: E731

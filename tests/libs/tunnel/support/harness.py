@@ -1,4 +1,7 @@
-"""Two tunnels back to back, in memory or over gRPC through the fault proxy, with what a test wants to see recorded."""
+"""Connected tunnels for tests, either in memory or over gRPC through a fault proxy.
+
+In the tests, `near` is a route's dialing end and `far` is its accepting end.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -21,15 +24,14 @@ from libs.tunnel import (
     TunnelConfig,
     never_merge,
 )
-from libs.tunnel.frames import Verify, verify_checksum
 from libs.tunnel.grpc_carrier import Carrier, Context, dial, serve_tunnel
-from tests.libs.tunnel.carriers import MemoryCarrier, pair
+from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
 from tests.support.attach_server import SERVICE, attach_server
 from tests.support.fault_proxy import FaultProxy
 
-LIMIT_S = 10.0
+TIMEOUT_S = 30.0
 
-# Quick enough that a test sees every timer fire.
+# Short timers, for tests in virtual time.
 FAST = TunnelConfig(
     ping_interval_s=0.05,
     ping_jitter_s=0.01,
@@ -38,30 +40,38 @@ FAST = TunnelConfig(
     route=ChannelLimits(max_items=64, max_bytes=1 << 20, high_items=32, high_bytes=1 << 19, congested_s=0.2),
     health=HealthLimits(stall_s=0.2, pong_timeout_s=0.6),
 )
+# For tests in real time: however busy the machine is, no tunnel is degraded or lost because of it.
+TOLERANT = TunnelConfig(
+    ping_interval_s=0.05,
+    ping_jitter_s=0.01,
+    ack_delay_s=0.01,
+    close_timeout_s=TIMEOUT_S / 2,
+    health=HealthLimits(ping_floor_s=600, stall_s=600, pong_timeout_s=600),
+)
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait, with a deadline, for what another task brings about."""
-    async with asyncio.timeout(LIMIT_S):
-        while not condition():  # noqa: ASYNC110 - any condition, not only those with an event
+    """Poll until the condition holds. Raises TimeoutError."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110 - the condition has no event to wait on
             await asyncio.sleep(0.001)
 
 
 def concatenate(first: bytes, second: bytes) -> bytes | None:
-    """The simplest merge: order and content stay visible."""
+    """Merge two payloads by joining them."""
     return first + second
 
 
 @dataclass
-class End:
-    """One end and what its handlers saw."""
+class TunnelEnd:
+    """One end of a tunnel, with a record of every call to its handlers."""
 
     registry: Registry
     tunnel: Tunnel = field(init=False)
     run: asyncio.Task[Closed] = field(init=False)
     accepted: asyncio.Queue[tuple[Route, bytes]] = field(default_factory=asyncio.Queue)
     controls: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)
-    # conn_id → how often and how its route ended, as the owner was told.
+    # Every `on_closed` notification, by conn_id.
     closes: dict[int, list[Closed]] = field(default_factory=dict)
     dropped: list[tuple[int, CloseReason]] = field(default_factory=list)
     lost: list[Closed] = field(default_factory=list)
@@ -83,21 +93,21 @@ class End:
         )
 
     async def accepted_route(self) -> Route:
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             route, _ = await self.accepted.get()
             return route
 
-    def assert_rest(self) -> None:
-        held = self.registry.snapshot()
-        assert (held.routes, held.bindings, held.permits, held.cleanups) == (0, 0, 0, 0)
+    def assert_no_leaks(self) -> None:
+        usage = self.registry.snapshot()
+        assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
 
 
 @dataclass
-class Pair:
-    """A dialing and an accepting end on memory carriers."""
+class TunnelPair:
+    """Both ends of an in-memory tunnel."""
 
-    dialing: End
-    accepting: End
+    dialing: TunnelEnd
+    accepting: TunnelEnd
     dialing_carrier: MemoryCarrier
     accepting_carrier: MemoryCarrier
 
@@ -107,31 +117,30 @@ class Pair:
 
 
 @asynccontextmanager
-async def memory(
+async def memory_tunnels(
     config: TunnelConfig = FAST,
     merge: Merge = never_merge,
     depth: int = 64,
-    verify: Verify = verify_checksum,
     max_connections: int = 0,
-) -> AsyncIterator[Pair]:
-    """Two running tunnels; on exit both end and nothing may be held."""
-    async with asyncio.timeout(30), Registry() as near, Registry(max_connections=max_connections) as far:
+) -> AsyncIterator[TunnelPair]:
+    """Run both ends of a tunnel on the event loop's clock. On exit, close them and check for leaks."""
+    async with asyncio.timeout(3 * TIMEOUT_S), Registry() as near, Registry(max_connections=max_connections) as far:
         carriers = pair(depth)
-        ends = End(near), End(far)
+        ends = TunnelEnd(near), TunnelEnd(far)
         sides = Side.DIALING, Side.ACCEPTING
         for end, carrier, side in zip(ends, carriers, sides, strict=True):
             handlers = end.handlers(merge, side is Side.ACCEPTING)
-            end.tunnel = Tunnel(carrier, end.registry, side, handlers, config, verify=verify)
+            end.tunnel = Tunnel(carrier, end.registry, side, handlers, config, clock=asyncio.get_running_loop().time)
             end.run = asyncio.create_task(end.tunnel.run())
         try:
             for end in ends:
-                await end.tunnel.ready(LIMIT_S)
-            yield Pair(*ends, *carriers)
+                await end.tunnel.ready(TIMEOUT_S)
+            yield TunnelPair(*ends, *carriers)
             ends[0].tunnel.close()
             for end in ends:
-                await asyncio.wait({end.run}, timeout=LIMIT_S)
-                await end.registry.wait_idle(LIMIT_S)
-                end.assert_rest()
+                await asyncio.wait({end.run}, timeout=TIMEOUT_S)
+                await end.registry.wait_idle(TIMEOUT_S)
+                end.assert_no_leaks()
                 assert len(end.lost) == 1
         finally:
             for end in ends:
@@ -141,72 +150,72 @@ async def memory(
 
 @dataclass
 class Server:
-    """A gRPC server whose Attach accepts tunnels into one registry."""
+    """A gRPC server that accepts tunnels into one registry."""
 
     registry: Registry
     port: int
     server: grpc.aio.Server
-    ends: list[End] = field(default_factory=list)
-    arrived: asyncio.Queue[End] = field(default_factory=asyncio.Queue)
+    ends: list[TunnelEnd] = field(default_factory=list)
+    arrived: asyncio.Queue[TunnelEnd] = field(default_factory=asyncio.Queue)
 
 
 @asynccontextmanager
 async def grpc_server(
-    config: TunnelConfig = FAST, merge: Merge = never_merge, on_accept: Callable[[Route, bytes], None] | None = None
+    config: TunnelConfig = TOLERANT, merge: Merge = never_merge, on_accept: Callable[[Route, bytes], None] | None = None
 ) -> AsyncIterator[Server]:
-    """Serves segue.v1.Worker on a free port."""
+    """Serve the worker's Attach method on a free loopback port."""
     async with Registry() as registry:
-        rig: Server
+        running: Server
 
         async def attach(carrier: Carrier, context: Context) -> None:
-            end = End(registry)
+            end = TunnelEnd(registry)
             handlers = end.handlers(merge, True)
             if on_accept is not None:
                 handlers = Handlers(merge=merge, accept=on_accept)
             end.tunnel = Tunnel(carrier, registry, Side.ACCEPTING, handlers, config)
-            rig.ends.append(end)
-            rig.arrived.put_nowait(end)
+            running.ends.append(end)
+            running.arrived.put_nowait(end)
             await serve_tunnel(end.tunnel, context)
 
         server = attach_server(attach)
         port = server.add_insecure_port("127.0.0.1:0")
-        rig = Server(registry, port, server)
+        running = Server(registry, port, server)
         await server.start()
         try:
-            yield rig
+            yield running
         finally:
             await server.stop(0.2)
 
 
 @asynccontextmanager
 async def grpc_dial(
-    address: str, registry: Registry, config: TunnelConfig = FAST, merge: Merge = never_merge
-) -> AsyncIterator[End]:
-    """A running dialed tunnel, ready."""
+    address: str, registry: Registry, config: TunnelConfig = TOLERANT, merge: Merge = never_merge
+) -> AsyncIterator[TunnelEnd]:
+    """Dial a tunnel and wait until the peer has answered."""
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
-        end = End(registry)
+        end = TunnelEnd(registry)
         carrier = dial(channel, address, SERVICE)
         end.tunnel = Tunnel(carrier, registry, Side.DIALING, end.handlers(merge, False), config)
         end.run = asyncio.create_task(end.tunnel.run())
         try:
-            await end.tunnel.ready(LIMIT_S)
+            await end.tunnel.ready(TIMEOUT_S)
             yield end
         finally:
             end.tunnel.close()
-            done, _ = await asyncio.wait({end.run}, timeout=LIMIT_S)
+            done, _ = await asyncio.wait({end.run}, timeout=TIMEOUT_S)
             end.run.cancel()
             await asyncio.gather(end.run, return_exceptions=True)
             assert done, "the tunnel did not end by itself"
 
 
 @asynccontextmanager
-async def proxied(
-    config: TunnelConfig = FAST, merge: Merge = never_merge
-) -> AsyncIterator[tuple[End, Server, FaultProxy]]:
-    """A dialed tunnel through a fault proxy to a server."""
+async def proxied_tunnel(
+    config: TunnelConfig = TOLERANT, merge: Merge = never_merge
+) -> AsyncIterator[tuple[TunnelEnd, Server, FaultProxy]]:
+    """Start a server and dial it through a fault proxy."""
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(asyncio.timeout(40))
+        await stack.enter_async_context(asyncio.timeout(3 * TIMEOUT_S))
         server = await stack.enter_async_context(grpc_server(config, merge))
         proxy = await stack.enter_async_context(FaultProxy("127.0.0.1", server.port))
         registry = await stack.enter_async_context(Registry())

@@ -1,4 +1,4 @@
-"""In-process carriers for tests that want no sockets: two ends, bounded queues, frames can be edited on the way."""
+"""An in-memory transport for tunnel tests, with hooks to block or tamper with frames."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,12 +6,12 @@ from typing import ClassVar
 
 from libs.tunnel import CarrierLostError
 
-# What becomes of one frame on its way: the frames that arrive instead.
+# Maps a written frame to the frames that the peer receives, to simulate corruption, loss or reordering.
 Edit = Callable[[bytes], list[bytes]]
 
 
 class MemoryCarrier:
-    """One end; see ``pair``."""
+    """One end of an in-memory stream."""
 
     cancel_discards_writes: ClassVar[bool] = True
 
@@ -21,7 +21,7 @@ class MemoryCarrier:
         self._ended = False
         self.edit: Edit | None = None
         self.cancelled = False
-        # Clear to freeze this end's sending: write waits.
+        # While this event is cleared, `write` blocks.
         self.flowing = asyncio.Event()
         self.flowing.set()
         self.written: list[bytes] = []
@@ -62,7 +62,7 @@ class MemoryCarrier:
 
 
 def pair(depth: int = 64) -> tuple[MemoryCarrier, MemoryCarrier]:
-    """Two connected ends; each direction holds ``depth`` frames before write waits."""
+    """Return two connected carriers. Each direction buffers `depth` frames before `write` blocks."""
     up: asyncio.Queue[bytes | None] = asyncio.Queue(depth)
     down: asyncio.Queue[bytes | None] = asyncio.Queue(depth)
     return MemoryCarrier(down, up), MemoryCarrier(up, down)

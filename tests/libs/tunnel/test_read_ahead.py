@@ -1,4 +1,4 @@
-"""The carrier's next read runs while the last message is looked at: begun at once, awaited once, cancelled whole."""
+"""The gRPC client carrier starts its next read while the previous message is being processed."""
 
 import asyncio
 import contextlib
@@ -10,15 +10,15 @@ from libs.tunnel import CarrierLostError
 from libs.tunnel.grpc_carrier import ClientCarrier, _EagerCall
 
 
-class Operation:
-    """A read of the runtime's: says when it was begun and how it ended."""
+class FakeRead:
+    """A read with two suspension points that records whether it was started and cancelled."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self.begun = self.cancelled = False
+        self.started = self.cancelled = False
 
     async def __call__(self) -> bytes:
-        self.begun = True
+        self.started = True
         try:
             return await self.answer + await self._more()
         except asyncio.CancelledError:
@@ -30,33 +30,33 @@ class Operation:
         return b"!"
 
 
-async def test_it_runs_before_anybody_waits() -> None:
-    operation = Operation()
-    begun = _EagerCall(operation())
-    assert operation.begun
+async def test_eager_call_starts_before_it_is_awaited() -> None:
+    operation = FakeRead()
+    call = _EagerCall(operation())
+    assert operation.started
     operation.answer.set_result(b"x")
-    assert await begun.result() == b"x!"
+    assert await call.result() == b"x!"
 
 
-async def test_what_has_ended_at_once_is_kept() -> None:
-    async def at_once() -> int:
+async def test_immediate_result_or_error_is_kept() -> None:
+    async def succeeds() -> int:
         return 7
 
     async def fails() -> int:
         raise ZeroDivisionError
 
-    assert await _EagerCall(at_once()).result() == 7
+    assert await _EagerCall(succeeds()).result() == 7
     with pytest.raises(ZeroDivisionError):
         await _EagerCall(fails()).result()
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-async def test_who_is_cancelled_cancels_it(steps: int) -> None:
-    operation = Operation()
-    begun = _EagerCall(operation())
+async def test_cancellation_reaches_the_coroutine(steps: int) -> None:
+    operation = FakeRead()
+    call = _EagerCall(operation())
 
     async def wait() -> bytes:
-        return await begun.result()
+        return await call.result()
 
     waiting = asyncio.create_task(wait())
     await asyncio.sleep(0)
@@ -69,40 +69,40 @@ async def test_who_is_cancelled_cancels_it(steps: int) -> None:
     assert operation.cancelled
 
 
-class Call:
-    """What a carrier asks of a call."""
+class FakeCall:
+    """A gRPC call that returns the given messages and then blocks until it breaks."""
 
     def __init__(self, *messages: bytes) -> None:
         self.messages = list(messages)
         self.reads = 0
-        self.silent = asyncio.Event()
+        self.broken = asyncio.Event()
 
     async def read(self) -> Any:
         self.reads += 1
         if self.messages:
             return self.messages.pop(0)
-        await self.silent.wait()
+        await self.broken.wait()
         raise asyncio.InvalidStateError("over")
 
     def cancel(self) -> None:
-        self.silent.set()
+        self.broken.set()
 
 
-async def test_the_next_message_is_asked_for_while_this_one_is_looked_at() -> None:
-    call = Call(b"a", b"b", b"c")
+async def test_next_read_starts_when_a_message_is_returned() -> None:
+    call = FakeCall(b"a", b"b", b"c")
     carrier = ClientCarrier(call, "peer")
-    for number, due in enumerate((b"a", b"b", b"c"), 1):
-        assert await carrier.read() == due
+    for number, expected in enumerate((b"a", b"b", b"c"), 1):
+        assert await carrier.read() == expected
         assert call.reads == number + 1
     waiting = asyncio.create_task(carrier.read())
     await asyncio.sleep(0)
-    call.silent.set()
+    call.broken.set()
     with pytest.raises(CarrierLostError):
         await waiting
 
 
-async def test_a_cancelled_carrier_leaves_no_read_behind() -> None:
-    call = Call(b"a")
+async def test_cancel_drops_the_pending_read() -> None:
+    call = FakeCall(b"a")
     carrier = ClientCarrier(call, "peer")
     assert await carrier.read() == b"a"
     carrier.cancel()

@@ -1,0 +1,62 @@
+"""The pool's readiness, admission without a writer, and the shutdown stages."""
+
+from libs.pool.inventory import count_coverage
+from libs.pool.policy import NoCoverage, PoolPolicy
+from libs.pool.readiness import (
+    Direct,
+    Hold,
+    Readiness,
+    ReadinessGate,
+    ReadinessState,
+    Refusal,
+    Refuse,
+    Shutdown,
+    ShutdownStage,
+    admit_without_coverage,
+)
+from tests.libs.pool.support.simulation import endpoint, record
+
+POLICY = PoolPolicy()
+
+
+def test_readiness_follows_coverage() -> None:
+    gate = ReadinessGate()
+    a, b = endpoint(0, "A"), endpoint(1, "B")
+    assert gate.current.state is ReadinessState.NO_MAP
+    gate.update(POLICY, (), count_coverage([]), True, 0.0)
+    assert gate.current.state is ReadinessState.EMPTY_MAP
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a)]), True, 1.0)
+    assert gate.current == Readiness(ReadinessState.STARTING, ("B",))
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a)]), True, 11.0)
+    assert gate.current.state is ReadinessState.DEGRADED  # An unreachable cell delays readiness only temporarily.
+    gate.update(POLICY, {"A", "B"}, count_coverage([record(1, a), record(2, b)]), True, 12.0)
+    assert gate.current.state is ReadinessState.READY
+    gate.update(POLICY.updated(serve_partial=False), {"A", "B"}, count_coverage([record(1, a)]), True, 13.0)
+    assert gate.current.state is ReadinessState.LOST
+    gate.update(POLICY.updated(required_cells=("A",)), {"A", "B"}, count_coverage([record(1, a)]), True, 14.0)
+    assert gate.current.state is ReadinessState.READY
+    gate.update(POLICY, {"A", "B"}, count_coverage([]), True, 15.0)
+    assert gate.current.state is ReadinessState.LOST
+
+
+def test_admission_without_coverage_follows_the_policy() -> None:
+    ready = Readiness(ReadinessState.READY)
+    assert admit_without_coverage(POLICY, ready, 0, 1.0) == Hold(59.0)
+    assert admit_without_coverage(POLICY, ready, 0, 60.0) == Refuse(Refusal.NO_COVERAGE)
+    assert admit_without_coverage(POLICY, ready, 1024, 0.0) == Refuse(Refusal.TOO_MANY_HELD)
+    assert admit_without_coverage(POLICY.updated(no_coverage=NoCoverage.DIRECT), ready, 0, 0.0) == Direct()
+    assert admit_without_coverage(POLICY.updated(no_coverage=NoCoverage.FAIL), ready, 0, 0.0) == Refuse(
+        Refusal.NO_COVERAGE
+    )
+    assert admit_without_coverage(POLICY, Readiness(ReadinessState.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
+
+
+def test_shutdown_only_moves_forward() -> None:
+    shutdown = Shutdown()
+    assert shutdown.begin(10.0, 0.0)
+    assert not shutdown.begin(5.0, 1.0)
+    assert shutdown.deadline == 6.0
+    assert shutdown.step(bound=1, remaining=3, now=5.0) is ShutdownStage.DRAINING
+    assert shutdown.step(bound=1, remaining=3, now=6.0) is ShutdownStage.CLOSING
+    assert shutdown.step(bound=0, remaining=0, now=7.0) is ShutdownStage.RELEASED
+    assert shutdown.step(bound=0, remaining=0, now=8.0) is ShutdownStage.RELEASED

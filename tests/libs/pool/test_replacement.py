@@ -1,0 +1,43 @@
+"""Choosing and reserving a writer for replacement."""
+
+import pytest
+
+from libs.pool.model import PoolBugError
+from libs.pool.policy import PoolPolicy
+from libs.pool.replacement import ReplacementPhase, Replacements, Rotation
+from tests.libs.pool.support.simulation import endpoint, record
+
+POLICY = PoolPolicy()
+
+
+def test_a_reservation_restores_open_unless_committed() -> None:
+    replacements = Replacements()
+    replacements.reserve(1, 10)
+    with pytest.raises(PoolBugError):
+        replacements.reserve(1, 11)
+    with pytest.raises(ZeroDivisionError), replacements.reservation(10):
+        raise ZeroDivisionError
+    assert replacements.phase(1) is ReplacementPhase.OPEN
+    assert replacements.commit(10) is None
+    replacements.reserve(1, 12)
+    with replacements.reservation(12):
+        assert replacements.commit(12) == 1
+    assert replacements.phase(1) is ReplacementPhase.RETIRING
+    with pytest.raises(PoolBugError):
+        replacements.reserve(1, 13)
+    replacements.writer_removed(1)
+    replacements.check()
+    assert not replacements.phases()
+
+
+def test_rotation_chooses_the_oldest_idle_or_a_degraded_writer() -> None:
+    policy = POLICY.updated(shadow_writers=1, shadow_rotation_s=10)
+    rotation, key = Rotation(), endpoint(0).key
+    writers = [record(1, opened_at=0.0, bound=1), record(2, opened_at=1.0), record(3, opened_at=2.0)]
+    assert rotation.choose_victim(policy, key, writers, True, 0.0) is None
+    chosen = rotation.choose_victim(policy, key, writers, True, 10.0)
+    assert chosen is writers[1]
+    assert rotation.choose_victim(policy, key, writers, False, 20.0) is None
+    degraded = record(4, degraded_since=0.0)
+    assert rotation.choose_victim(POLICY.updated(replace_degraded_s=5), key, [degraded], False, 4.0) is None
+    assert rotation.choose_victim(POLICY.updated(replace_degraded_s=5), key, [degraded], False, 5.0) is degraded
