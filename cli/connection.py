@@ -77,7 +77,7 @@ def run(
     command: Callable[[Any], Awaitable[T]],
     *,
     stub: Callable[[grpc.aio.Channel], Any] = catalog_pb2_grpc.CatalogStub,
-    what: str = "catalog",
+    service: str = "catalog",
 ) -> T:
     """Open a channel, run `command` with a client on it, and return its result.
 
@@ -85,7 +85,7 @@ def run(
         target: The service to connect to.
         command: Receives the client.
         stub: The generated client class.
-        what: The service's name in error messages.
+        service: The service's name in error messages.
 
     Raises:
         typer.Exit: If a call fails, after printing one line to standard error.
@@ -106,7 +106,7 @@ def run(
     except grpc.aio.AioRpcError as error:
         details = read_error(error)
         remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
-        fail(f"{what} at {address}: {details.message}{remedy}")
+        fail(f"{service} at {address}: {details.message}{remedy}")
     except StartError as error:
         fail(f"{error}: {error.remedy}")
     except KeyboardInterrupt:

@@ -118,7 +118,7 @@ def check_service_ports(rendering: Rendering) -> Problems:
             for port in service["spec"]["ports"]:
                 target = port.get("targetPort", port["port"])
                 if target not in declared:
-                    yield f"{object_name(service)}: port {port['port']} goes to {target!r}, which {pod.name} does not have"
+                    yield f"{object_name(service)}: port {port['port']} goes to {target!r}, which {pod.name} lacks"
                 headless = service["spec"].get("clusterIP") == "None"
                 port_numbers = {
                     name: value for container in pod.containers for name, value in _named_ports(container).items()

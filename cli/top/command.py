@@ -49,7 +49,7 @@ def top(
         else:
             await _watch(stub, address, every)
 
-    run(target, show, stub=router_pb2_grpc.RouterStub, what="router")
+    run(target, show, stub=router_pb2_grpc.RouterStub, service="router")
 
 
 async def _fetch(stub: Any) -> Sample:

@@ -1,4 +1,4 @@
-"""A real worker's heartbeats at a real router, over two tunnels whose connections are broken one after the other."""
+"""A worker sends heartbeats on one of its two tunnels to a router, and switches cleanly when that tunnel breaks."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from tests.support.fault_proxy import FaultProxy
 LOSSES = 4
 
 
-class Listener:
-    """Every heartbeat that reaches the registry, by the tunnel it came on, and whether it counted."""
+class HeartbeatRecorder:
+    """Record each heartbeat that reaches the router's registry, as (tunnel, heartbeat, accepted)."""
 
     def __init__(self, registry: Registry) -> None:
-        self.beats: list[tuple[int, Heartbeat, bool]] = []
-        self._heard = registry.heartbeat_received
-        registry.heartbeat_received = self.heard  # type: ignore[method-assign]
+        self.received: list[tuple[int, Heartbeat, bool]] = []
+        self._forward = registry.heartbeat_received
+        registry.heartbeat_received = self.record  # type: ignore[method-assign]
 
-    def heard(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> Sequence[DiscoveryEffect]:
-        effects = self._heard(tunnel, heartbeat, now_ms)
-        self.beats.append((tunnel, heartbeat, any(isinstance(effect, HeartbeatAccepted) for effect in effects)))
+    def record(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> Sequence[DiscoveryEffect]:
+        effects = self._forward(tunnel, heartbeat, now_ms)
+        self.received.append((tunnel, heartbeat, any(isinstance(effect, HeartbeatAccepted) for effect in effects)))
         return effects
 
     def tunnels(self) -> list[int]:
-        """In the order in which they carried heartbeats, each stretch once."""
-        carriers = [tunnel for tunnel, _, _ in self.beats]
+        """Return the sequence of tunnels that carried heartbeats, without consecutive repeats."""
+        carriers = [tunnel for tunnel, _, _ in self.received]
         return carriers[:1] + [after for before, after in pairwise(carriers) if after != before]
 
 
-async def test_heartbeats_come_once_through_the_loss_of_each_elected_tunnel() -> None:
+async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses() -> None:
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
         async with FaultProxy(host, int(port)) as proxy, router_running(pool={"flap_s": 0}) as harness:
-            listener = Listener(harness.router.monitor.registry)
+            recorder = HeartbeatRecorder(harness.router.monitor.registry)
             model = to_proto(worker.model)
             assert isinstance(model, catalog_pb2.Model)
             harness.catalog.names["m"] = [model]
@@ -52,20 +52,20 @@ async def test_heartbeats_come_once_through_the_loss_of_each_elected_tunnel() ->
             )
             for losses in range(LOSSES + 1):
                 await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
-                carried = len(listener.beats)
-                await eventually(lambda since=carried: len(listener.beats) >= since + 5, "heartbeats")  # type: ignore[misc]
-                assert len(listener.tunnels()) >= losses
+                count = len(recorder.received)
+                await eventually(lambda since=count: len(recorder.received) >= since + 5, "heartbeats")  # type: ignore[misc]
+                assert len(recorder.tunnels()) >= losses
                 if losses < LOSSES:
                     proxy.reset(oldest=1)
-                    await eventually(lambda: proxy.accepted == 3 + losses, "dialled again")  # noqa: B023
-            numbers = [heartbeat.sequence for _, heartbeat, _ in listener.beats]
-            assert all(after > before for before, after in pairwise(numbers)), "one came twice, or late"
-            assert all(counted for _, _, counted in listener.beats)
+                    await eventually(lambda: proxy.accepted == 3 + losses, "a replacement tunnel")  # noqa: B023
+            sequences = [heartbeat.sequence for _, heartbeat, _ in recorder.received]
+            assert all(after > before for before, after in pairwise(sequences)), "duplicated or reordered"
+            assert all(accepted for _, _, accepted in recorder.received)
             assert not harness.router.monitor.registry.rejected
-            # No tunnel that has lost its part comes back to it; what is first heard on a new one is everything.
-            carriers = listener.tunnels()
+            # Heartbeats never return to an earlier tunnel, and the first one on each tunnel is a full snapshot.
+            carriers = recorder.tunnels()
             assert len(set(carriers)) == len(carriers) >= LOSSES
-            for (before, _, _), (tunnel, heartbeat, _) in pairwise(listener.beats):
+            for (before, _, _), (tunnel, heartbeat, _) in pairwise(recorder.received):
                 assert heartbeat.snapshot or tunnel == before
             assert harness.metric("workers") == 1
             for loss in ("process", "silence", "retired"):

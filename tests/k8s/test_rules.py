@@ -230,7 +230,7 @@ MISTAKES: list[tuple[Callable[[Objects], None], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("plant", "said"), MISTAKES, ids=[message for _, message in MISTAKES])
+@pytest.mark.parametrize(("mutate", "message"), MISTAKES, ids=[message for _, message in MISTAKES])
 def test_mistake_is_reported(embedded: Objects, mutate: Callable[[Objects], None], message: str) -> None:
     broken = copy.deepcopy(embedded)
     mutate(broken)
@@ -250,7 +250,7 @@ def misspelt_nested_field(objects: Objects) -> None:
     pod(objects, "worker")["securityContext"]["runAsNonroot"] = True
 
 
-@pytest.mark.parametrize("plant", [misspelt_field, text_for_a_number, misspelt_nested_field])
+@pytest.mark.parametrize("mutate", [misspelt_field, text_for_a_number, misspelt_nested_field])
 def test_schema_violation_is_caught(embedded: Objects, mutate: Callable[[Objects], None]) -> None:
     broken = [copy.deepcopy(find(embedded, "StatefulSet", "segue-worker"))]
     assert schema_problems(broken) == []

@@ -200,7 +200,7 @@ asyncio.run(main())
 """
 
 
-@pytest.marker.parametrize("how", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGINT])
 def test_no_orphan_when_the_parent_is_killed_or_interrupted(signum: signal.Signals) -> None:
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, SILENT],

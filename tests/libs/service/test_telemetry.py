@@ -162,4 +162,4 @@ async def test_receiver_prints_a_waterfall_when_a_trace_is_missing(collector: Ot
     assert outer.index("outer") < inner.index("inner")
     assert "✗ ValueError: x" in inner
     with pytest.raises(AssertionError, match=r"no trace with spans \['other'\](.|\n)*outer"):
-        await collector.wait_for_trace(["other"], within=0.05)
+        await collector.wait_for_trace(["other"], timeout_s=0.05)
