@@ -1,102 +1,84 @@
-"""Two worker processes with the tiny model, a real catalog and a real object store: one continues the other's chat."""
+"""Worker processes with the tiny model continue each other's conversations through a real catalog and object store."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import grpc
+import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2, worker_pb2_grpc
-from tests.services.worker.conftest import Process, catalog_process, worker_process
-from tests.services.worker.harness import SALT
-
-if TYPE_CHECKING:
-    from cli.embedded.etcd import EtcdServer
+from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2_grpc
+from tests.services.worker.harness import (
+    SALT,
+    TIMEOUT_S,
+    generate_request,
+)
+from tests.services.worker.processes import Process, list_endpoints, worker_process
 
 PROMPT = [3 + (position * 7919) % 200 for position in range(700)]
 
 
 async def generate(
-    worker: Process, name: str, tokens: list[int], nodes: list[catalog_pb2.ChunkEntry] | None = None
-) -> tuple[list[int], worker_pb2.Result]:
+    worker: Process, tokens: list[int], chain: Sequence[catalog_pb2.ChunkEntry] = ()
+) -> tuple[list[int], common_pb2.Usage]:
+    request = generate_request(tokens, max_new_tokens=20)
+    request.chain.extend(chain)
     async with grpc.aio.insecure_channel(worker.target) as channel:
-        stub = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call]
-        request = common_pb2.GenerationRequest(request_id=name, tokens=tokens, max_new_tokens=20, tenant_salt=SALT)
-        drawn: list[int] = []
-        async for event in stub.Generate(
-            worker_pb2.WorkerGenerateRequest(request=request, chain=nodes or []), timeout=30
-        ):
-            drawn += event.delta.tokens
-        return drawn, event.result
+        responses = [response async for response in worker_pb2_grpc.WorkerStub(channel).Generate(request)]
+    return [token for response in responses for token in response.delta.tokens], responses[-1].result.usage
 
 
-async def durable(catalog: Process, fingerprint: str, tokens: list[int], end: int) -> list[catalog_pb2.ChunkEntry]:
-    """The chain up to `end`, once the catalog has all of it."""
-    nodes: list[catalog_pb2.ChunkEntry] = []
-    async with grpc.aio.insecure_channel(catalog.target) as channel:
-        stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call]
-        lookup = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=SALT, tokens=tokens)
-        try:
-            async with asyncio.timeout(20):
-                while not nodes or nodes[-1].chunk.end != end:
-                    found = await stub.Lookup(lookup, timeout=5)
-                    nodes = [*found.entries, *([found.tail] if found.HasField("tail") else [])]
-                    await asyncio.sleep(0.05)
-        except TimeoutError:
-            raise AssertionError(f"chunks end at {[node.chunk.end for node in nodes]}, not at {end}") from None
-        return nodes
+async def wait_until_stored(catalog: Process, fingerprint: str, tokens: list[int]) -> list[catalog_pb2.ChunkEntry]:
+    lookup = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=SALT, tokens=tokens)
+    async with grpc.aio.insecure_channel(catalog.target) as channel, asyncio.timeout(TIMEOUT_S):
+        while True:
+            response = await catalog_pb2_grpc.CatalogStub(channel).Lookup(lookup)
+            if response.tail.chunk.end == len(tokens):
+                return [*response.entries, response.tail]
+            await asyncio.sleep(0.05)
 
 
-async def test_a_chat_goes_on_at_another_worker_and_after_a_kill(
-    etcd_server: EtcdServer, s3_settings: dict[str, str], processes: list[Process], tmp_path: Path
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
+    catalog: Process, s3_settings: dict[str, str], launch, tmp_path: Path
 ) -> None:
-    catalog = catalog_process(etcd_server.endpoint, s3_settings)
-    cache = os.environ.get("SEGUE_TEST_MODEL_CACHE", str(tmp_path / "models"))
-    workers = [
-        worker_process(
-            catalog, engine="native", model="tiny", cache_dir=cache, chunk_dir=str(tmp_path / f"chunks{number}"),
-            kv_cache_bytes="32MiB", device="cpu", threads="1", **s3_settings,
-        )
-        for number in range(2)
-    ]  # fmt: skip
-    processes += [catalog, *workers]
-    catalog.start()
-    await catalog.until_ready()
-    # One after the other: the first makes the model.
-    for worker in workers:
-        worker.start()
-        await worker.until_ready(60)
-    one, two = workers
+    settings = {
+        "engine": "native",
+        "model": "tiny",
+        "cache_dir": str(tmp_path / "models"),
+        "kv_cache_bytes": "32MiB",
+        "device": "cpu",
+        "threads": "1",
+        # A busy machine must not cause a restore to be abandoned or hedged.
+        "restore_slack_ms": "60000",
+        "min_hedge_delay_ms": "60000",
+        **s3_settings,
+    }
+    first = await launch(worker_process(catalog, chunk_dir=str(tmp_path / "first"), **settings))
+    second = await launch(worker_process(catalog, chunk_dir=str(tmp_path / "second"), **settings))
+    (fingerprint,) = (await list_endpoints(catalog))[first.settings["worker_id"]].models
 
-    first, result = await generate(one, "turn1", PROMPT)
-    assert (result.usage.cached_tokens, result.usage.computed_tokens) == (0, 700)
-    turn = [*PROMPT, *first, 9, 8, 7]
-    here, result = await generate(one, "turn2", turn)
-    assert (result.usage.cached_tokens, result.usage.computed_tokens) == (719, 4)
+    answer, usage = await generate(first, PROMPT)
+    assert (usage.cached_tokens, usage.computed_tokens) == (0, 700)
+    next_turn = [*PROMPT, *answer, 9, 8, 7]
+    chain = await wait_until_stored(catalog, fingerprint, next_turn[:704])
+    expected, usage = await generate(first, next_turn)
+    assert (usage.cached_tokens, usage.computed_tokens) == (719, 4)
 
-    async with grpc.aio.insecure_channel(one.target) as channel:
-        stub = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call]
-        fingerprint = (await stub.Describe(worker_pb2.DescribeRequest(), timeout=5)).models[0].fingerprint
-    nodes = await durable(catalog, fingerprint, turn[:-4], 704)
-    there, result = await generate(two, "turn2-there", turn, nodes)
-    assert there == here, "another worker continues with other tokens"
-    assert (result.usage.restored_tokens, result.usage.computed_tokens) == (704, 19)
-    # The first is still there: which of its disk and the object store was the cheaper, the measurements say.
-    tiers = {part.tier for part in result.usage.restored_by_tier}
-    assert tiers and tiers <= {common_pb2.TIER_PEER, common_pb2.TIER_OBJECT}
+    answer, usage = await generate(second, next_turn, chain)
+    assert answer == expected
+    assert (usage.restored_tokens, usage.computed_tokens) == (704, 19)
+    tiers = {part.tier for part in usage.restored_by_tier}
+    assert tiers and tiers <= {common_pb2.TIER_PEER, common_pb2.TIER_OBJECT}  # Measured costs decide between them.
 
-    one.kill(signal.SIGKILL)
-    await asyncio.to_thread(one.wait)
-    back = Process("worker", one.settings)
-    processes.append(back.start())
-    await back.until_ready(60)
-    again, result = await generate(back, "turn2-back", turn, nodes)
-    assert again == here
-    assert [part.tier for part in result.usage.restored_by_tier] == [common_pb2.TIER_SSD]
-    for worker in (back, two):
-        worker.kill(signal.SIGTERM)
-        assert await asyncio.to_thread(worker.wait) == 0, worker.output
+    await first.exit_code(signal.SIGKILL)
+    await launch(first)
+    answer, usage = await generate(first, next_turn, chain)
+    assert answer == expected
+    assert [part.tier for part in usage.restored_by_tier] == [common_pb2.TIER_SSD]
+    for worker in (first, second):
+        assert await worker.exit_code(signal.SIGTERM) == 0, worker.output

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class WorkerStub:
-    """A worker: authoritative for the pages of its device.
+    """Runs one model on one device, and alone decides how that device's KV cache is used.
     """
 
     def __init__(self, channel):
@@ -64,48 +64,45 @@ class WorkerStub:
 
 
 class WorkerServicer:
-    """A worker: authoritative for the pages of its device.
+    """Runs one model on one device, and alone decides how that device's KV cache is used.
     """
 
     def Attach(self, request_iterator, context):
-        """A tunnel, dialed by a router. Payloads are TunnelMessages; one route per assignment, opened by its offer. A lost
-        tunnel cancels its assignments at their next boundary.
-        The call's metadata key `segue-router` names the router process: a value of its own choice, never used by another
-        process. Tunnels with equal values are one router-worker pair: heartbeat sequences and election terms are counted per
-        value, so a restarted router begins anew. Without it each tunnel is a pair of its own, whose sequence starts beyond
-        all others'.
+        """Opens a tunnel from a router. Its payloads are TunnelMessages, on one route per assignment (an attempt to run a
+        request). Losing the tunnel cancels its assignments. The metadata key `segue-router` should carry an id unique to
+        the router process: tunnels with the same id share one heartbeat sequence and one series of election terms. Without
+        it, each tunnel counts as a separate router.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Generate(self, request, context):
-        """One request by hand, or by a router outside its tunnels: the offer is made and answered on this stream.
-        RESOURCE_EXHAUSTED with the reason if the worker declines.
+        """Runs one request without a tunnel. Fails with RESOURCE_EXHAUSTED and the reason if the worker declines it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """What the worker is, holds and measures now.
+        """Returns the worker's identity, load, measured costs and cached prefixes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Stops admission, finishes running assignments, publishes what only this worker holds, deregisters. Returns when done or
-        when the grace period is over; calling it again joins the drain under way.
+        """Stops admission, finishes running assignments, flushes checkpoints and deregisters. Returns when that is done or
+        the grace period is over. A second call waits for the same drain.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchChunk(self, request, context):
-        """The bytes of one chunk object from this worker's host memory or chunk directory, in pieces of at most 1 MiB.
-        NOT_FOUND if it is not there; FAILED_PRECONDITION if the epoch is not this process's; RESOURCE_EXHAUSTED if as many
-        objects are being sent as may be. The bytes are unchecked: the receiver verifies them by their content id.
+        """Streams a chunk object from this worker's RAM or SSD tier. The caller must verify it against its content id. Fails
+        with NOT_FOUND if it is not cached here, FAILED_PRECONDITION for a wrong epoch, and RESOURCE_EXHAUSTED if too many
+        transfers are running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,7 +145,7 @@ def add_WorkerServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Worker:
-    """A worker: authoritative for the pages of its device.
+    """Runs one model on one device, and alone decides how that device's KV cache is used.
     """
 
     @staticmethod

@@ -1,0 +1,157 @@
+"""Heartbeats over real tunnels: their recipients, numbering and content."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from unittest.mock import Mock, call
+
+import pytest
+
+from libs.controller.protocol import (
+    Gone,
+    Heartbeat,
+    Tier,
+)
+from services.worker.engines.base import Engine
+from services.worker.kv_transfer.base import (
+    InMemory,
+    MemoryChanges,
+)
+from services.worker.kv_transfer.null import NullStorage
+from tests.services.worker.harness import (
+    EPOCH,
+    connect,
+    running,
+    stored_chain,
+    until,
+)
+
+PROMPT = tuple(range(600))
+
+
+def replay(heartbeats: Sequence[Heartbeat]) -> set[tuple[str, Tier]]:
+    """Return the cached prefixes that a router knows of after these heartbeats."""
+    known: set[tuple[str, Tier]] = set()
+    for heartbeat in heartbeats:
+        if heartbeat.snapshot:
+            known.clear()
+        known -= {(prefix.hash, prefix.tier) for prefix in heartbeat.gone}
+        known |= {(prefix.hash, prefix.tier) for prefix in heartbeat.resident}
+    return known
+
+
+async def test_heartbeats_start_with_a_snapshot_after_the_election() -> None:
+    async with running(heartbeat_s=0.02) as worker, connect(worker, "router-a") as router:
+        router.request_snapshot()
+        assert (await router.generate(PROMPT)).heartbeat == 0
+        assert not router.heartbeats
+        router.elect()
+        await until(lambda: len(router.heartbeats) >= 2)
+        first, second = router.heartbeats[:2]
+        assert (first.sequence, first.snapshot, first.epoch, first.worker) == (1, True, EPOCH, "w")
+        assert (second.sequence, second.snapshot) == (2, False)
+        assert (second.load.pages.total, second.lanes, second.max_num_batched_tokens) == (256, 2, 256)
+        assert second.prefill
+
+
+async def test_changes_add_up_to_a_snapshot_through_prefill_and_eviction() -> None:
+    async with running(paused=True, heartbeat_s=0.02, echo_pages=100) as worker, connect(worker, "router-a") as router:
+        digest = stored_chain(worker.model, PROMPT)[0].chunk.hash
+        router.elect()
+        exchange = await router.offer(PROMPT, 20)
+        await until(lambda: (digest, Tier.INFLIGHT) in replay(router.heartbeats))
+        worker.engine.resume()
+        await exchange.finish()
+        await until(lambda: (digest, Tier.GPU) in replay(router.heartbeats))
+        evicting = await router.generate(tuple(range(5_000, 6_400)), 20)
+        await until(lambda: len(router.heartbeats) >= evicting.heartbeat)
+        known = replay(router.heartbeats)
+        assert known and (digest, Tier.GPU) not in known
+        router.request_snapshot()
+        assert replay([await router.next_heartbeat(lambda heartbeat: heartbeat.snapshot)]) == known
+
+
+async def test_a_router_has_one_sequence_across_its_tunnels_and_the_highest_term_wins() -> None:
+    async with (
+        running(heartbeat_s=0.02) as worker,
+        connect(worker, "router-a") as old,
+        connect(worker, "router-a") as new,
+        connect(worker, "router-b") as other,
+    ):
+        old.elect(term=1)
+        await old.next_heartbeat()
+        new.elect(term=2)
+        assert (await new.next_heartbeat()).snapshot
+        old.elect(term=1)
+        await old.generate(PROMPT)  # The stale election has been handled when this returns.
+        other.elect(term=1)
+        assert (await other.next_heartbeat()).sequence == 1
+        await new.next_heartbeat()
+        sequences = [heartbeat.sequence for heartbeat in old.heartbeats + new.heartbeats]
+        assert sequences == list(range(1, len(sequences) + 1))
+
+
+async def test_a_result_names_a_heartbeat_that_advertised_its_prefix() -> None:
+    async with running(heartbeat_s=60) as worker, connect(worker, "a") as elected, connect(worker, "a") as sibling:
+        elected.elect()
+        await elected.next_heartbeat()
+        for index, router in enumerate([elected, sibling] * 5):
+            prompt = PROMPT[index : index + 40]
+            sequence = (await router.generate(prompt, 1)).heartbeat
+            await until(lambda sequence=sequence: len(elected.heartbeats) >= sequence)
+            digest = stored_chain(worker.model, prompt[:16])[0].chunk.hash
+            assert (digest, Tier.GPU) in replay(elected.heartbeats[:sequence])
+
+
+@pytest.mark.parametrize("router_id", ["router-a", ""])
+async def test_sequence_numbers_keep_growing_after_a_reconnect(router_id: str) -> None:
+    async with running(heartbeat_s=0.02) as worker:
+        last_sequence = 0
+        for term in (1, 2):
+            async with connect(worker, router_id) as router:
+                router.elect(term)
+                first = await router.next_heartbeat()
+                assert first.snapshot and first.sequence > last_sequence
+                last_sequence = (await router.next_heartbeat()).sequence
+
+
+async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> None:
+    listeners = []
+
+    def make_storage(engine: Engine) -> NullStorage:
+        storage = NullStorage(engine)
+        storage.memory.listen = listeners.append
+        return storage
+
+    async with running(make_storage, heartbeat_s=60) as worker, connect(worker, "router-a") as router:
+        async with asyncio.timeout(45):  # Ends before the first periodic heartbeat.
+            router.elect()
+            assert not (await router.next_heartbeat()).draining
+            worker.interpreter.drain()
+            assert (await router.next_heartbeat()).draining
+            await asyncio.to_thread(listeners[0])
+            await until(lambda: len(router.heartbeats) == 3)
+
+
+async def test_the_ram_tier_is_reported_as_changes_and_can_force_a_snapshot() -> None:
+    all_groups, one_group = InMemory(256, "model", ()), InMemory(512, "model", ("full",))
+    changes = [
+        MemoryChanges(3, {"aa": all_groups}, (), snapshot=True),
+        MemoryChanges(5, {"bb": one_group}, ("aa",), snapshot=False),
+        MemoryChanges(9, {"bb": all_groups}, (), snapshot=True),
+    ]
+    async with running() as worker:
+        worker.storage.memory.since = journal = Mock(side_effect=changes)
+        first, cursor = worker.observer.heartbeat(1, None)
+        second, cursor = worker.observer.heartbeat(2, cursor)
+        third, cursor = worker.observer.heartbeat(3, cursor)
+    assert (first.snapshot, second.snapshot, third.snapshot) == (True, False, True)
+    reported = first.resident + second.resident + third.resident
+    assert [(chunk.hash, chunk.end, chunk.tier, chunk.groups) for chunk in reported] == [
+        ("aa", 256, Tier.RAM, ()),
+        ("bb", 512, Tier.RAM, ("full",)),
+        ("bb", 256, Tier.RAM, ()),
+    ]
+    assert second.gone == (Gone("aa", Tier.RAM),)
+    assert journal.call_args_list == [call(None), call(3), call(5)] and cursor.ram_version == 9

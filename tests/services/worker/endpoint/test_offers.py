@@ -1,0 +1,192 @@
+"""Offers, cancellations and malformed messages on a router's tunnel."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from unittest.mock import Mock
+
+import grpc
+import pytest
+
+from libs.controller.protocol import (
+    Cancel,
+    DeclineReason,
+    FinishReason,
+    ResultStatus,
+    SnapshotRequest,
+    Tier,
+)
+from libs.controller.worker.machine import Phase
+from libs.tunnel import CloseReason
+from tests.services.worker.harness import (
+    CODEC,
+    EPOCH,
+    close_reason,
+    connect,
+    generate_request,
+    running,
+    until,
+)
+from tests.support.crashes import recorded_crashes
+
+PROMPT = tuple(range(100, 140))
+
+
+async def test_an_accepted_offer_streams_tokens_and_a_result() -> None:
+    async with running() as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT, 5)
+        assert exchange.reply.accepted and exchange.reply.load.active == 1
+        result = await exchange.finish()
+        assert (result.status, result.finish_reason) == (ResultStatus.COMPLETED, FinishReason.LENGTH)
+        assert (exchange.deltas[0].index, exchange.tokens) == (0, list(PROMPT[:5]))
+        usage = result.usage
+        assert (usage.prompt_tokens, usage.cached_tokens, usage.computed_tokens) == (40, 0, 40)
+        assert usage.generated_tokens == 5
+        assert await close_reason(exchange.route) is CloseReason.DONE
+        await worker.wait_idle()
+
+
+async def test_the_next_turn_reuses_prompt_and_answer() -> None:
+    async with running() as worker, connect(worker) as router:
+        await router.generate(PROMPT, 5)
+        result = await router.generate((*PROMPT, *PROMPT[:5], 1, 2, 3), tier=Tier.GPU, cached_tokens=32)
+        # The first turn's last output token has no KV cache.
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (44, 4)
+        await worker.wait_idle()
+
+
+async def test_a_resumed_attempt_continues_the_output() -> None:
+    async with running() as worker, connect(worker) as router:
+        resumed = await router.offer(PROMPT + PROMPT[:5], 7, attempt=2, output_start=len(PROMPT))
+        await resumed.finish()
+        assert (resumed.deltas[0].index, resumed.tokens) == (5, list(PROMPT[5:12]))
+
+
+@pytest.mark.parametrize(
+    ("reason", "options"),
+    [
+        (DeclineReason.WRONG_EPOCH, {"epoch": 7}),
+        (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "cd" * 32}),
+        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20}),
+        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000}),
+        (DeclineReason.DEADLINE_PASSED, {"deadline_ms": 0}),
+        (DeclineReason.PREFIX_GONE, {"tier": Tier.GPU, "cached_tokens": 16}),
+    ],
+)
+async def test_decline_reasons_of_an_idle_worker(reason: DeclineReason, options: dict[str, object]) -> None:
+    async with running() as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT, **options)
+        assert (exchange.reply.accepted, exchange.reply.reason) == (False, reason)
+        assert exchange.reply.detail and exchange.reply.load.pages.total == 256
+        assert await close_reason(exchange.route) is CloseReason.DONE
+        await worker.wait_idle()
+
+
+async def test_decline_reasons_of_a_busy_worker() -> None:
+    async with (
+        running(paused=True, max_control_tasks=2, lanes=1, echo_decode_ms=50) as worker,
+        connect(worker) as router,
+    ):
+        original = await router.offer(PROMPT, 200, request_id="original")
+        await worker.engine.step()
+        assert (await router.offer(PROMPT, queue_ms=0.0)).reply.reason is DeclineReason.QUEUE_LONGER
+        assert (await router.offer(PROMPT)).reply.accepted
+        assert (await router.offer(PROMPT)).reply.reason is DeclineReason.QUEUE_FULL
+        duplicate = await router.offer(PROMPT, request_id="original")
+        assert duplicate.reply.reason is DeclineReason.DUPLICATE
+        assert await close_reason(duplicate.route) is CloseReason.DONE
+        assert worker.phase(original) is Phase.DECODING
+        worker.interpreter.drain()
+        assert (await router.offer(PROMPT)).reply.reason is DeclineReason.DRAINING
+
+
+@pytest.mark.parametrize("phase", [Phase.QUEUED, Phase.PREFILLING, Phase.DECODING])
+@pytest.mark.parametrize("cause", ["cancel", "route closed", "tunnel closed", "malformed message"])
+async def test_pages_are_released_after_the_current_step_when_a_request_is_abandoned(phase: Phase, cause: str) -> None:
+    async with running(paused=True, lanes=1) as worker, connect(worker) as router:
+        if phase is Phase.QUEUED:
+            await router.offer(PROMPT)
+        exchange = await router.offer(PROMPT, 400)
+        if phase is Phase.DECODING:
+            await worker.engine.step()
+        await worker.wait_for_phase(exchange, phase)
+        match cause:
+            case "cancel":
+                exchange.cancel()
+                assert (await exchange.finish()).status is ResultStatus.CANCELLED
+                assert await close_reason(exchange.route) is CloseReason.DONE
+            case "route closed":
+                exchange.route.close(CloseReason.CANCELLED)
+            case "tunnel closed":
+                router.tunnel.close()
+            case "malformed message":
+                exchange.route.try_send(b"\xff\xff\xff")
+        await worker.wait_for_phase(exchange, Phase.FENCED)
+        assert worker.engine.stats().largest_group.reserved >= 400 // 16
+        worker.engine.resume()
+        await worker.wait_idle()
+        assert worker.engine.steps < 10
+
+
+async def test_a_cancel_for_an_earlier_attempt_or_epoch_is_ignored() -> None:
+    async with running() as worker, connect(worker) as router:
+        first = await router.generate(PROMPT, request_id="retried")
+        worker.engine.pause()
+        second = await router.offer(PROMPT, request_id="retried", attempt=2)
+        second.route.try_send(CODEC.encode(Cancel(first.assignment, EPOCH)))
+        second.cancel(epoch=EPOCH - 1)
+        second.route.try_send(CODEC.encode(SnapshotRequest()))  # Shows when the cancels have been handled.
+        await until(lambda: worker.attach.ignored_messages)
+        worker.engine.resume()
+        assert (await second.finish()).status is ResultStatus.COMPLETED
+        await worker.wait_idle()
+
+
+async def test_the_deltas_of_one_step_share_a_frame() -> None:
+    async with running(paused=True, lanes=16) as worker, connect(worker) as router:
+        exchanges = [await router.offer(PROMPT, 30) for _ in range(16)]
+        while not worker.interpreter.idle:
+            await worker.engine.step()
+        await asyncio.gather(*(exchange.finish() for exchange in exchanges))
+        assert sum(len(exchange.deltas) for exchange in exchanges) > 2 * worker.attach.counters.frames_sent
+
+
+async def test_a_slow_reader_misses_no_token() -> None:
+    async with running() as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT, 2_000)
+        await worker.wait_idle()
+        await exchange.finish()
+        assert exchange.tokens == list(PROMPT * 50)
+
+
+async def test_malformed_messages_do_not_affect_other_routes() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        valid = await router.offer(PROMPT)
+        misplaced = Cancel(valid.offer.assignment, EPOCH)
+        empty_prompt = replace(valid.offer, request=replace(valid.offer.request, tokens=()))
+        for payload in (b"\xff\xff\xff", CODEC.encode(misplaced), CODEC.encode(empty_prompt)):
+            router.tunnel.try_control(payload)
+            assert await close_reason(await router.tunnel.open(payload)) is CloseReason.PROTOCOL
+        worker.engine.resume()
+        assert (await valid.finish()).status is ResultStatus.COMPLETED
+        await worker.wait_idle()
+
+
+async def test_requests_fail_when_the_engine_shuts_down() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT, 100)
+        worker.engine.resume()
+        await worker.engine.aclose()
+        assert (await exchange.finish()).status is ResultStatus.FAILED
+        assert (await router.generate(PROMPT)).status is ResultStatus.FAILED
+        await worker.wait_idle()
+
+
+async def test_an_internal_error_during_an_offer_stops_the_worker() -> None:
+    error = RuntimeError("injected")
+    with recorded_crashes() as crashes:
+        async with running() as worker:
+            worker.engine.reserve = Mock(side_effect=error)
+            assert await worker.stub.Generate(generate_request(PROMPT)).code() is not grpc.StatusCode.OK
+            assert await crashes.next() == ("worker state machine crashed", error)

@@ -1,0 +1,69 @@
+"""Epochs and leases, against a real catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+import pytest
+
+from libs.controller.catalog_facts import Endpoint
+from libs.service.channel import open_channel
+from libs.service.transport import Transport
+from services.worker.endpoint.registration import (
+    CatalogUnavailableError,
+    DuplicateWorkerError,
+    Registration,
+    RegistrationRefusedError,
+)
+from services.worker.engines.echo.model import echo_model
+from tests.services.worker.harness import (
+    TIMEOUT_S,
+    until,
+)
+from tests.services.worker.processes import Process, catalog_process, list_endpoints
+
+MODEL = echo_model("echo", 100, 100)
+
+
+async def register(registration: Registration, timeout_s: float = TIMEOUT_S) -> int:
+    endpoint = Endpoint(registration.worker_id, 0, "127.0.0.1:1", family="ipv4", models=(MODEL.fingerprint,))
+    return await registration.register(endpoint, [MODEL], ["echo"], timeout_s)
+
+
+@pytest.mark.slow
+async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_settings: dict[str, str], launch) -> None:
+    catalog = await launch(catalog_process(etcd_server.endpoint, s3_settings, lease_ttl_s=3))
+    async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
+        registration = Registration(channel, catalog.target, "survivor")
+        epoch = await register(registration)
+        renewing = tasks.create_task(registration.run())
+        await catalog.exit_code(signal.SIGKILL)
+        await until(lambda: not registration.registered)
+        assert not renewing.done()
+        await launch(catalog)
+        await until(lambda: registration.registered)
+        assert registration.reregistrations >= 1
+        assert (await list_endpoints(catalog))["survivor"].epoch == epoch
+        await registration.deregister()
+        assert not registration.registered
+
+
+async def test_a_newer_epoch_ends_lease_renewal(catalog: Process) -> None:
+    async with open_channel(catalog.target, Transport()) as channel:
+        older, newer = (Registration(channel, catalog.target, "twin") for _ in range(2))
+        assert await register(older) < await register(newer)
+        with pytest.raises(DuplicateWorkerError, match="twin"):
+            await asyncio.wait_for(older.run(), TIMEOUT_S)
+
+
+async def test_a_rejected_registration_is_not_retried(catalog: Process) -> None:
+    async with open_channel(catalog.target, Transport()) as channel:
+        with pytest.raises(RegistrationRefusedError, match="INVALID_ARGUMENT"):
+            await register(Registration(channel, catalog.target, worker_id=""))
+
+
+async def test_an_unreachable_catalog_fails_startup_with_its_address() -> None:
+    async with open_channel("127.0.0.1:1", Transport()) as channel:
+        with pytest.raises(CatalogUnavailableError, match=r"127\.0\.0\.1:1"):
+            await register(Registration(channel, "127.0.0.1:1", "w"), timeout_s=0.3)

@@ -1,0 +1,108 @@
+"""Offers that include stored chunks: usage reporting, fallback to prefill, and cancellation."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.protocol import (
+    DeclineReason,
+    ResultStatus,
+    Tier,
+    TierTokens,
+)
+from libs.controller.worker.machine import Phase
+from services.worker.engines.echo.model import LAYOUT
+from services.worker.kv_transfer.base import (
+    RestoreEnd,
+)
+from tests.services.worker.harness import (
+    connect,
+    running,
+    stored_chain,
+    until,
+)
+from tests.services.worker.scripted_restorer import PROMPT, ScriptedRestorer, offer_restore
+from tests.support.crashes import recorded_crashes
+
+
+async def test_a_complete_restore_is_reported_by_tier() -> None:
+    restorer = ScriptedRestorer((None, RestoreEnd.DONE))
+    async with running(restorer.make_storage) as worker, connect(worker) as router:
+        usage = (await (await offer_restore(worker, router)).finish()).usage
+        assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (1_488, 1_488, 12)
+        assert usage.restored_by_tier == (TierTokens(Tier.SSD, 1_488, 6_000),)
+        await worker.wait_idle()
+    ranges = [part for chunk in restorer.plans[0].nodes for part in chunk.ranges]
+    # The sliding-window group loads only the chunks that overlap its window, [976, 1488).
+    for group, start in zip(LAYOUT.groups, (0, 768), strict=True):
+        loaded = [position for part in ranges if part.group == group.name for position in range(part.start, part.end)]
+        assert loaded == list(range(start, 1_488))
+
+
+async def test_a_partial_restore_loads_the_window_of_the_shorter_prefix() -> None:
+    restorer = ScriptedRestorer((3, RestoreEnd.GONE), (None, RestoreEnd.DONE))
+    async with running(restorer.make_storage) as worker, connect(worker) as router:
+        usage = (await (await offer_restore(worker, router)).finish()).usage
+        assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (768, 768, 732)
+        await worker.wait_idle()
+    retried = restorer.plans[1].nodes
+    assert [chunk.node.chunk.end for chunk in retried] == [256, 512, 768]
+    assert {part.group for chunk in retried for part in chunk.ranges} == {LAYOUT.groups[1].name}
+
+
+@pytest.mark.parametrize("failure", [(0, RestoreEnd.UNAVAILABLE), RuntimeError("injected"), "planning"])
+async def test_a_failed_restore_falls_back_to_prefill(failure) -> None:
+    async with running(ScriptedRestorer(failure).make_storage) as worker, connect(worker) as router:
+        if failure == "planning":
+            worker.engine.plan_load = Mock(side_effect=RuntimeError("injected"))
+        result = await (await offer_restore(worker, router)).finish()
+        assert result.status is ResultStatus.COMPLETED
+        assert (result.usage.cached_tokens, result.usage.computed_tokens) == (0, 1_500)
+        await worker.wait_idle()
+
+
+async def test_a_restore_that_starts_mid_prompt_needs_the_prefix_on_the_device() -> None:
+    restorer = ScriptedRestorer((None, RestoreEnd.DONE))
+    async with running(restorer.make_storage) as worker, connect(worker) as router:
+        assert (await offer_restore(worker, router, start=512)).reply.reason is DeclineReason.PREFIX_GONE
+        await router.generate(PROMPT[:700])
+        usage = (await (await offer_restore(worker, router, start=512)).finish()).usage
+        assert restorer.plans[0].nodes[0].node.chunk.start == 512
+        assert (usage.cached_tokens, usage.restored_tokens) == (1_488, 976)
+        await worker.wait_idle()
+
+
+@pytest.mark.parametrize(
+    "malformed", [None, Chunk("x", "not hex", 0, 256), Chunk("x", "00" * 32, 0, 299), Chunk("x", "00" * 32, 0, 9999)]
+)
+async def test_chunks_that_do_not_match_the_prompt_are_never_loaded(malformed: Chunk | None) -> None:
+    restorer = ScriptedRestorer()
+    with recorded_crashes() as crashes:
+        async with running(restorer.make_storage) as worker, connect(worker) as router:
+            chain = (Node(malformed),) if malformed else stored_chain(worker.model, PROMPT[::-1])
+            result = await router.generate(PROMPT, chain=chain)
+    assert (result.status, result.usage.computed_tokens) == (ResultStatus.COMPLETED, 1_500)
+    assert not restorer.plans and crashes.empty()
+
+
+@pytest.mark.parametrize("cause", ["cancel", "tunnel closed"])
+async def test_an_abandoned_restore_finishes_its_chunk_and_keeps_the_loaded_prefix(cause: str) -> None:
+    restorer = ScriptedRestorer((None, RestoreEnd.DONE), paused=True)
+    async with running(restorer.make_storage) as worker, connect(worker) as router:
+        exchange = await offer_restore(worker, router, PROMPT[:600], end=592)
+        await until(lambda: restorer.plans)
+        if cause == "cancel":
+            exchange.cancel()
+            assert (await exchange.finish()).status is ResultStatus.CANCELLED
+        else:
+            router.tunnel.close()
+        await worker.wait_for_phase(exchange, Phase.FENCED)
+        assert all(pages.loading for pages in worker.engine.stats().pages.values())
+        restorer.resume.set()
+        await worker.wait_idle()
+        cached = worker.engine.residency_since(None).added
+        assert {prefix.end for prefix in cached} >= {256, 512}
+        assert {prefix.fingerprint for prefix in cached} == {worker.model.fingerprint}

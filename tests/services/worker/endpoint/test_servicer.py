@@ -1,0 +1,126 @@
+"""The direct gRPC methods: Generate, Describe, FetchChunk and Drain."""
+
+from __future__ import annotations
+
+import grpc
+import pytest
+
+from libs.contracts.segue.v1 import common_pb2, worker_pb2
+from libs.controller.protocol import (
+    DeclineReason,
+    ResultStatus,
+)
+from libs.service.errors import read_error
+from services.worker.endpoint.observer import address_family
+from tests.services.worker.harness import (
+    EPOCH,
+    connect,
+    generate_request,
+    running,
+    until,
+)
+
+PROMPT = tuple(range(100, 140))
+
+
+async def test_generate_streams_acceptance_tokens_and_result() -> None:
+    async with running() as worker:
+        responses = [response async for response in worker.stub.Generate(generate_request(PROMPT, max_new_tokens=80))]
+        assert responses[0].WhichOneof("event") == "accepted"
+        assert [token for response in responses for token in response.delta.tokens] == list(PROMPT * 2)
+        assert responses[-1].result.status == common_pb2.RESULT_STATUS_COMPLETED
+        await worker.wait_idle()
+
+
+async def test_generate_reports_a_decline_as_resource_exhausted() -> None:
+    async with running() as worker:
+        with pytest.raises(grpc.aio.AioRpcError) as declined:
+            await worker.stub.Generate(generate_request(PROMPT, max_new_tokens=8_000)).read()
+        details = read_error(declined.value)
+        assert (details.code, details.values["reason"]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "INSUFFICIENT_PAGES")
+        assert details.retry_after_s
+        await worker.wait_idle()
+
+
+@pytest.mark.parametrize(
+    "fields", [{"tokens": ()}, {"max_new_tokens": 0}, {"tenant_salt": "xyz"}, {"request_id": ""}, {"output_start": 41}]
+)
+async def test_generate_rejects_a_malformed_request(fields: dict[str, object]) -> None:
+    async with running() as worker:
+        request = generate_request(**{"tokens": PROMPT} | fields)
+        assert await worker.stub.Generate(request).code() is grpc.StatusCode.INVALID_ARGUMENT
+        await worker.wait_idle()
+
+
+async def test_a_cancelled_or_expired_call_cancels_its_generation() -> None:
+    async with running(paused=True) as worker:
+        stream = worker.stub.Generate(generate_request(PROMPT))
+        await stream.read()
+        stream.cancel()
+        with pytest.raises(grpc.aio.AioRpcError) as expired:
+            async for _ in worker.stub.Generate(generate_request(PROMPT), timeout=0.3):
+                pass
+        assert expired.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        await until(lambda: worker.interpreter.results["cancelled"] == worker.interpreter.accepted)
+        worker.engine.resume()
+        await worker.wait_idle()
+
+
+async def test_describe_reports_identity_cached_prefixes_and_assignments() -> None:
+    async with running() as worker, connect(worker) as router:
+        await router.generate(tuple(range(300)))
+        worker.engine.pause()
+        await router.offer(PROMPT, request_id="running")
+        response = await worker.stub.Describe(worker_pb2.DescribeRequest())
+        endpoint = response.endpoint
+        assert (endpoint.worker, endpoint.epoch, endpoint.address) == ("w", EPOCH, worker.target)
+        assert response.models[0].fingerprint == worker.model.fingerprint
+        assert response.observation.snapshot
+        assert {prefix.end for prefix in response.observation.resident} == set(range(16, 289, 16))
+        assert [pages.total for pages in response.pages.values()] == [256, 256]
+        assert [assignment.request_id for assignment in response.assignments] == ["running"]
+
+
+@pytest.mark.parametrize(("address", "family"), [("10.0.0.1:1", "ipv4"), ("[::1]:1", "ipv6"), ("host:1", "ipv4")])
+def test_address_family(address: str, family: str) -> None:
+    assert address_family(address) == family
+
+
+@pytest.mark.parametrize(
+    ("epoch", "code"), [(EPOCH - 1, grpc.StatusCode.FAILED_PRECONDITION), (EPOCH, grpc.StatusCode.NOT_FOUND)]
+)
+async def test_fetch_chunk_reports_a_stale_epoch_or_a_missing_object(epoch: int, code: grpc.StatusCode) -> None:
+    async with running() as worker:
+        assert await worker.stub.FetchChunk(worker_pb2.FetchChunkRequest(epoch=epoch, hash="aa" * 32)).code() is code
+
+
+async def test_drain_finishes_running_requests_and_declines_new_ones() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT)
+        drains = [worker.stub.Drain(worker_pb2.DrainRequest()) for _ in range(2)]
+        await until(lambda: worker.machine.draining)
+        assert (await router.offer(PROMPT)).reply.reason is DeclineReason.DRAINING
+        worker.engine.resume()
+        for drain in drains:
+            assert await drain == worker_pb2.DrainResponse(clean=True)
+        assert (await exchange.finish()).status is ResultStatus.COMPLETED
+        assert worker.registration.deregistrations == 1
+        await worker.wait_idle()
+
+
+async def test_drain_cancels_requests_that_outlive_the_grace_period() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        exchange = await router.offer(PROMPT)
+        drain = worker.stub.Drain(worker_pb2.DrainRequest(grace_ms=10))
+        assert (await exchange.finish()).status is ResultStatus.CANCELLED
+        worker.engine.resume()
+        assert await drain == worker_pb2.DrainResponse(clean=False, cancelled=1)
+        await worker.wait_idle()
+
+
+async def test_generate_and_drain_are_unavailable_before_registration() -> None:
+    async with running() as worker:
+        worker.interpreter.set_epoch(0)
+        assert await worker.stub.Generate(generate_request(PROMPT)).code() is grpc.StatusCode.UNAVAILABLE
+        assert await worker.stub.Drain(worker_pb2.DrainRequest()).code() is grpc.StatusCode.UNAVAILABLE
+        assert not worker.machine.draining

@@ -1,0 +1,75 @@
+"""A restorer that follows a script instead of reading storage, for use with the echo engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from libs.controller.protocol import (
+    Tier,
+)
+from services.worker.engines.base import Engine
+from services.worker.kv_transfer.base import (
+    LandedNode,
+    RestoreEnd,
+    RestoreOutcome,
+    RestorePlan,
+)
+from services.worker.kv_transfer.null import NullStorage
+from tests.services.worker.harness import (
+    TIMEOUT_S,
+    Exchange,
+    FakeRouter,
+    RunningWorker,
+    stored_chain,
+)
+
+PROMPT = tuple(range(1_500))
+
+
+class ScriptedRestorer:
+    """Gives each restore attempt the next outcome in `script`.
+
+    Args:
+        script: For each attempt, the number of chunks to load (None for all) and how it ends, or an error to raise.
+        paused: If true, the second chunk stays in flight until `resume` is set.
+    """
+
+    def __init__(self, *script: tuple[int | None, RestoreEnd] | Exception, paused: bool = False) -> None:
+        self._script = list(script)
+        self._paused = paused
+        self.plans: list[RestorePlan] = []
+        self.resume = asyncio.Event()
+
+    def make_storage(self, engine: Engine) -> NullStorage:
+        self._engine = engine
+        storage = NullStorage(engine)
+        storage.restorer = self
+        return storage
+
+    async def restore(
+        self, plan: RestorePlan, on_loaded: Callable[[LandedNode], None], stop: asyncio.Event
+    ) -> RestoreOutcome:
+        self.plans.append(plan)
+        step = self._script.pop(0)
+        if isinstance(step, Exception):
+            raise step
+        count, outcome = step
+        end = plan.nodes[0].node.chunk.start
+        for index, chunk in enumerate(plan.nodes[:count]):
+            if stop.is_set():
+                break
+            if self._paused and index == 1:
+                await asyncio.wait_for(self.resume.wait(), TIMEOUT_S)
+            await self._engine.load(plan.assignment, chunk, [])
+            end = chunk.node.chunk.end
+            on_loaded(LandedNode(plan.assignment, end, Tier.SSD, 1_000))
+        return RestoreOutcome(RestoreEnd.STOPPED if stop.is_set() else outcome, end)
+
+
+async def offer_restore(
+    worker: RunningWorker, router: FakeRouter, tokens: tuple[int, ...] = PROMPT, start: int = 0, end: int = 1_488
+) -> Exchange:
+    """Offer a prompt whose positions [start, end) are supposedly on SSD."""
+    chain = stored_chain(worker.model, tokens[:end], start)
+    return await router.offer(tokens, tier=Tier.SSD, cached_tokens=end, chain=chain)
