@@ -1,4 +1,4 @@
-"""A worker that is reached two ways, on 127.0.0.1 and on [::1]: one way lost is a cell-family missing, and no more."""
+"""A worker that listens on IPv4 and IPv6 stays usable when one of the two is lost or drained."""
 
 from __future__ import annotations
 
@@ -18,23 +18,24 @@ from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker
 from tests.services.router.support.harness import Harness, eventually, request, running
 from tests.support.attach_server import attach_server
 
-CALM = {
-    "offer_timeout_ms": 20_000, "pool_pick_mode": "round-robin", "pool_flap_s": 0, "pool_quarantine_s": 0.2,
+SETTINGS = {
+    "offer_timeout_ms": 20_000,
     "max_worker_losses": 1,
-}  # fmt: skip
+    "pool": {"pick_mode": "round-robin", "flap_s": 0, "quarantine_s": 0.2},
+}
 LOOPBACK = {"ipv4": "127.0.0.1", "ipv6": "[::1]"}
 
 
-class TwoWays(ScriptedWorker):
-    """One process that listens on both loopbacks, each of which can be closed and opened again."""
+class DualStackWorker(ScriptedWorker):
+    """A worker with one server per address family, each of which can be stopped and restarted."""
 
     def __init__(self, name: str, registry: Registry) -> None:
         super().__init__(name, registry)
-        self._ways: dict[str, grpc.aio.Server] = {}
+        self._servers: dict[str, grpc.aio.Server] = {}
         self._ports = dict.fromkeys(LOOPBACK, 0)
 
-    def way(self, family: str) -> catalog_pb2.Endpoint:
-        """As the map has it."""
+    def endpoint_for(self, family: str) -> catalog_pb2.Endpoint:
+        """Return the endpoint map entry for one family."""
         return catalog_pb2.Endpoint(
             worker=self.name, epoch=self.epoch, address=f"{LOOPBACK[family]}:{self._ports[family]}", family=family,
             models=[FINGERPRINT],
@@ -43,90 +44,90 @@ class TwoWays(ScriptedWorker):
     async def open(self, family: str) -> None:
         server = attach_server(self._attach)
         self._ports[family] = server.add_insecure_port(f"{LOOPBACK[family]}:{self._ports[family]}")
-        self._ways[family] = server
+        self._servers[family] = server
         await server.start()
 
     async def close(self, family: str) -> None:
-        await self._ways.pop(family).stop(None)
+        await self._servers.pop(family).stop(None)
 
     async def kill(self) -> None:
         await super().kill()
-        for family in tuple(self._ways):
+        for family in tuple(self._servers):
             await self.close(family)
 
 
 @asynccontextmanager
-async def two_ways(harness: Harness) -> AsyncIterator[TwoWays]:
-    """Listed, heard, with two tunnels each way."""
+async def dual_stack_worker(harness: Harness) -> AsyncIterator[DualStackWorker]:
+    """Register a dual-stack worker and wait for two tunnels per family."""
     async with Registry() as registry:
-        worker = TwoWays("w0", registry)
+        worker = DualStackWorker("w0", registry)
         try:
             for family in LOOPBACK:
                 await worker.open(family)
-                harness.catalog.endpoints[f"w0 over {family}"] = worker.way(family)
+                harness.catalog.endpoints[f"w0 over {family}"] = worker.endpoint_for(family)
             await harness.catalog.notify_watchers()
             await harness.wait_for_heartbeats(worker)
-            await eventually(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels each way")
+            await eventually(lambda: active(harness) == {"ipv4": 2, "ipv6": 2}, "two tunnels per family")
             yield worker
         finally:
             await worker.kill()
 
 
 def active(harness: Harness) -> Counter[str]:
-    """Active tunnels by family."""
+    """Count the active tunnels by address family."""
     writers = harness.router.workers.pool.status().pool.writers
-    return Counter(one.family for one in writers if one.contour is Contour.ACTIVE)
+    return Counter(view.family for view in writers if view.contour is Contour.ACTIVE)
 
 
 @pytest.mark.parametrize("lost", ["ipv4", "ipv6"])
-async def test_one_family_lost_is_missing_costs_its_own_routes_a_resume_and_is_refilled(lost: str) -> None:
-    async with running(**CALM) as harness, two_ways(harness) as worker:
+async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost: str) -> None:
+    async with running(**SETTINGS) as harness, dual_stack_worker(harness) as worker:
         assert not (await harness.pool()).missing
-        begun = []
+        streams = []
         for _ in range(8):
             stream = await harness.ingress.submit(request(8, 6))
             job = await worker.next()
             job.accept()
             job.delta(1)
             await stream.until(1)
-            begun.append((stream, job))
+            streams.append((stream, job))
         await worker.close(lost)
-        resumed = [await worker.next() for _ in range(4)]  # of eight, for four tunnels were taken in turn
+        resumed = [await worker.next() for _ in range(4)]  # Round robin put half of the requests on each family.
         assert all(job.index == 1 for job in resumed)
-        hit = {job.offer.request.request_id for job in resumed}
+        resumed_ids = {job.offer.request.request_id for job in resumed}
         await eventually(lambda: harness.metric("pool_missing_cell_families") == 1, "a cell-family is missing")
         pool = await harness.pool()
-        assert [(one.cell, one.family) for one in pool.missing] == [(f"{FINGERPRINT}@", lost)]
+        assert [(view.cell, view.family) for view in pool.missing] == [(f"{FINGERPRINT}@", lost)]
         assert pool.readiness == "ready" and not pool.missing_cells
         for job in resumed:
             job.run()
-        for stream, job in begun:
-            if stream.request_id not in hit:
+        for stream, job in streams:
+            if stream.request_id not in resumed_ids:
                 job.finish()
-        for stream, _ in begun:
+        for stream, _ in streams:
             end = await stream.completed(6)
-            assert (end.served.attempts, end.served.workers) == (1 + (stream.request_id in hit), ("w0",))
+            assert (end.served.attempts, end.served.workers) == (1 + (stream.request_id in resumed_ids), ("w0",))
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
         worker.send_heartbeat()
         await eventually(
-            lambda: heard(harness) == worker._sequence, "its heartbeats come the other way, if they have to"
+            lambda: last_heartbeat_sequence(harness) == worker._sequence, "a heartbeat over the remaining family"
         )
         assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
         await worker.open(lost)
         await eventually(lambda: harness.metric("pool_missing_cell_families") == 0, "covered again")
-        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
+        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
         again = await harness.ingress.submit()
         (await worker.next()).run()
         await again.completed(4)
 
 
-async def test_one_way_to_a_worker_is_drained_and_the_other_goes_on() -> None:
-    async with running(**CALM) as harness, two_ways(harness) as worker:
-        answer = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
-        assert [(one.endpoint.worker, one.tunnels) for one in answer.workers] == [("w0", 4)]
-        one_way = router_pb2.DrainEndpointRequest(worker="w0", address=worker.way("ipv6").address)
-        assert (await harness.stub.DrainEndpoint(one_way, timeout=TIMEOUT_S)).endpoints == 1
+async def test_draining_one_address_leaves_the_other_in_use() -> None:
+    async with running(**SETTINGS) as harness, dual_stack_worker(harness) as worker:
+        response = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
+        assert [(view.endpoint.worker, view.tunnels) for view in response.workers] == [("w0", 4)]
+        ipv6_only = router_pb2.DrainEndpointRequest(worker="w0", address=worker.endpoint_for("ipv6").address)
+        assert (await harness.stub.DrainEndpoint(ipv6_only, timeout=TIMEOUT_S)).endpoints == 1
         await eventually(lambda: set(active(harness)) == {"ipv4"}, "no more tunnels over ipv6")
         stream = await harness.ingress.submit()
         (await worker.next()).run()
@@ -134,14 +135,14 @@ async def test_one_way_to_a_worker_is_drained_and_the_other_goes_on() -> None:
         both = router_pb2.DrainEndpointRequest(worker="w0")
         assert (await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)).endpoints == 2
         waiting = await harness.ingress.submit()
-        await eventually(lambda: harness.router.machine.waiting == 1, "nothing goes there")
+        await eventually(lambda: harness.router.machine.waiting == 1, "the request is queued")
         both.resume = True
         await harness.stub.DrainEndpoint(both, timeout=TIMEOUT_S)
         (await worker.next()).run()
         await waiting.completed(4)
-        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels each way")
+        await eventually(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")
 
 
-def heard(harness: Harness) -> int:
+def last_heartbeat_sequence(harness: Harness) -> int:
     view = harness.router.monitor.fleet.view("w0")
     return view.heartbeat.sequence if view is not None else 0

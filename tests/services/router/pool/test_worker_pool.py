@@ -1,15 +1,14 @@
-"""Several tunnels to each worker, live: one lost, the elected one lost, drains, swaps, policy changes, no cover."""
+"""A running router with two tunnels per worker: tunnel loss, the operator RPCs and requests without a tunnel."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from services.router.pool_settings import PREFIX, PoolSettings
 
 from libs.contracts.segue.v1 import catalog_pb2, router_pb2
 from libs.controller.discovery import Rejection
@@ -17,6 +16,7 @@ from libs.controller.protocol import ErrorDelivery, StatusCode
 from libs.controller.router.effects import Outcome
 from libs.pool.policy import PoolPolicy
 from libs.service.errors import read_error
+from libs.service.settings import SettingsError, load
 from libs.tunnel import CloseReason
 from services.router.settings import RouterSettings
 from tests.services.router.support.direct_worker import direct_only_worker
@@ -24,66 +24,68 @@ from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, eventually, request, running, status
 
-CALM = {"offer_timeout_ms": 20_000, "pool_pick_mode": "round-robin"}
-"""No offer is given up for a machine that is busy; the tunnels of a worker are taken in turn."""
+SETTINGS = {"offer_timeout_ms": 20_000, "pool": {"pick_mode": "round-robin"}}
+"""Offers do not time out on a busy machine, and a worker's tunnels are used in a predictable order."""
 
 
 async def set_policy(harness: Harness, **knobs: str) -> Any:
     return await harness.stub.SetPoolPolicy(router_pb2.SetPoolPolicyRequest(knobs=knobs), timeout=TIMEOUT_S)
 
 
-async def both_tunnels(harness: Harness) -> None:
+async def wait_connected(harness: Harness) -> None:
     active = 2 * len(harness.workers)
     await eventually(lambda: harness.metric("pool_writers", contour="active") == active, "two tunnels to each worker")
 
 
-async def begun(harness: Harness, worker: ScriptedWorker, count: int, tokens: int = 6) -> list[tuple[Stream, Job]]:
-    """Streams that run at this worker, one token each so far."""
-    found = []
+async def start_streams(
+    harness: Harness, worker: ScriptedWorker, count: int, tokens: int = 6
+) -> list[tuple[Stream, Job]]:
+    """Start `count` requests on the worker and wait for the first token of each."""
+    streams = []
     for _ in range(count):
         stream = await harness.ingress.submit(request(8, tokens))
         job = await worker.next()
         job.accept()
         job.delta(1)
         await stream.until(1)
-        found.append((stream, job))
-    return found
+        streams.append((stream, job))
+    return streams
 
 
 def tunnel_of(worker: ScriptedWorker, job: Job) -> Any:
     return next(tunnel for tunnel in worker.tunnels if tunnel.tunnel_id == job.route.tunnel_id)
 
 
-async def test_one_lost_tunnel_of_two_resumes_its_own_routes_and_no_others() -> None:
-    async with running(None, max_worker_losses=1, **CALM) as harness:
-        await both_tunnels(harness)
+async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
+    async with running(None, max_worker_losses=1, **SETTINGS) as harness:
+        await wait_connected(harness)
         worker = harness.worker
-        running_there = await begun(harness, worker, 4)
-        broken = tunnel_of(worker, running_there[0][1])
-        hit = [one for one in running_there if tunnel_of(worker, one[1]) is broken]
-        spared = [one for one in running_there if one not in hit]
-        assert len(hit) == len(spared) == 2, "the tunnels are taken in turn"
+        streams = await start_streams(harness, worker, 4)
+        broken = tunnel_of(worker, streams[0][1])
+        affected = [(stream, job) for stream, job in streams if tunnel_of(worker, job) is broken]
+        unaffected = [pair for pair in streams if pair not in affected]
+        assert len(affected) == len(unaffected) == 2, "the tunnels are taken in turn"
         broken.close(CloseReason.PEER_LOST)
-        resumed = [await worker.next() for _ in hit]
+        resumed = [await worker.next() for _ in affected]
         assert all(job.index == 1 for job in resumed)
-        for job in (*resumed, *(job for _, job in spared)):
+        for job in (*resumed, *(job for _, job in unaffected)):
             if job in resumed:
                 job.accept()
             job.finish()
-        for stream, _ in hit:
+        for stream, _ in affected:
             end = await stream.completed(6)
             assert (end.served.attempts, end.served.workers) == (2, ("w0",))
-        for stream, _ in spared:
+        for stream, _ in unaffected:
             assert (await stream.completed(6)).served.attempts == 1
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
-        await both_tunnels(harness)
+        await wait_connected(harness)
 
 
-async def test_a_route_lost_with_the_first_tunnel_of_a_dying_process_is_lost_with_its_worker() -> None:
-    """Its tunnels break one after the other: one loss, which counts against the prompt, and one resume, elsewhere."""
-    async with running(None, None, **CALM) as harness:
-        await both_tunnels(harness)
+async def test_worker_crash_counts_once_although_its_tunnels_break_separately() -> None:
+    """The request is resumed once, on another worker, instead of on the dying worker's second tunnel."""
+    async with running(None, None, **SETTINGS) as harness:
+        await wait_connected(harness)
         harness.router.assignments.settle_s = TIMEOUT_S
         stream = await harness.ingress.submit(request(8, 6))
         await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 1, "an offer")
@@ -107,87 +109,87 @@ async def test_a_route_lost_with_the_first_tunnel_of_a_dying_process_is_lost_wit
         resumed.run()
         assert (await stream.completed(6)).served.attempts == 2
         assert harness.metric("worker_losses_total", loss="process") == 1
-        assert [one.attempts[-1].outcome for one in harness.router.decisions.newest] == [
+        assert [decision.attempts[-1].outcome for decision in harness.router.decisions.newest] == [
             Outcome.WORKER_LOST,
             Outcome.COMPLETED,
         ]
 
 
-async def test_heartbeats_stay_single_through_the_loss_of_the_elected_tunnel() -> None:
+async def test_heartbeats_continue_without_duplicates_after_reelection() -> None:
     async with running(None) as harness:
-        await both_tunnels(harness)
+        await wait_connected(harness)
         worker = harness.worker
         for _ in range(3):
             before = worker._elected
             assert before is not None
             before[1].close(CloseReason.PEER_LOST)
 
-            def another(term: int = before[0]) -> bool:
+            def reelected(term: int = before[0]) -> bool:
                 return worker._elected is not None and worker._elected[0] > term
 
-            await eventually(another, "another tunnel is elected")
+            await eventually(reelected, "another tunnel is elected")
             worker.send_heartbeat()
 
-            def heard() -> bool:
+            def heartbeat_received() -> bool:
                 view = harness.router.monitor.fleet.view("w0")
                 return view is not None and view.heartbeat.sequence == worker._sequence
 
-            await eventually(heard, "its heartbeats count")
-            await both_tunnels(harness)
+            await eventually(heartbeat_received, "a heartbeat on the new tunnel")
+            await wait_connected(harness)
         assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
         assert harness.metric("worker_losses_total", loss="process") == 0 and harness.metric("workers") == 1
 
 
 @pytest.mark.parametrize(
-    "comes", ["the heartbeat", "the loss of its tunnel", "another election", "the loss of the process", "nothing"]
+    "event", ["the heartbeat", "the loss of its tunnel", "another election", "the loss of the process", "nothing"]
 )
-async def test_a_result_that_overtakes_the_heartbeat_before_it_waits_for_it(comes: str) -> None:
-    """The next turn, sent at once, must find what the worker kept. A heartbeat that cannot come is not waited for."""
-    async with running(None, **CALM) as harness:
-        await both_tunnels(harness)
+async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
+    """The heartbeat lists the newly cached prefix, which the router needs to route the client's next turn."""
+    async with running(None, **SETTINGS) as harness:
+        await wait_connected(harness)
         worker, order = harness.worker, harness.router.monitor.order
         order.timeout_s = TIMEOUT_S
-        job = (await begun(harness, worker, 1))[0]  # it stops after one token of six
-        if comes == "nothing":
+        job = (await start_streams(harness, worker, 1))[0]  # The job ends after its first token.
+        if event == "nothing":
             order.timeout_s = 0.01
         job[1].result(heartbeat=worker._sequence + 1)
-        if comes != "nothing":
-            await eventually(lambda: len(order) == 1, "kept")
+        if event != "nothing":
+            await eventually(lambda: len(order) == 1, "the result is held back")
             assert harness.metric("requests_total", outcome="completed") == 0
-        if comes == "the heartbeat":
+        if event == "the heartbeat":
             worker.send_heartbeat()
-        elif comes == "the loss of its tunnel":
+        elif event == "the loss of its tunnel":
             tunnel_of(worker, job[1]).close(CloseReason.PEER_LOST)
-            await eventually(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "dialled again")
+            await eventually(lambda: sum(not tunnel.closed for tunnel in worker.tunnels) == 2, "redialed")
             worker.send_heartbeat()
-        elif comes == "another election":
+        elif event == "another election":
             assert worker._elected is not None
             worker._elected[1].close(CloseReason.PEER_LOST)
-        elif comes == "the loss of the process":
+        elif event == "the loss of the process":
             await worker.kill()
         assert (await job[0].completed(1)).served.attempts == 1
         assert not len(order)
 
 
-async def test_tunnels_that_outrun_the_map_are_tunnels_to_the_new_process() -> None:
-    """Both are dialled again before the map knows of the restart: also the one that is not elected joins the pair."""
+async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:
+    """The epoch from a heartbeat also applies to the tunnel that carries no heartbeats."""
     async with running(None) as harness:
-        await both_tunnels(harness)
+        await wait_connected(harness)
         await harness.worker.restart()
         await harness.wait_for_heartbeats(harness.worker)
 
-        def paired() -> bool:
+        def identified() -> bool:
             record = harness.router.monitor.registry.record("w0")
             return record is not None and record.epoch == 2 and len(record.tunnels) == 2
 
-        await eventually(paired, "both are known to lead to it")
+        await eventually(identified, "both tunnels have the new epoch")
         known = {writer.epoch for writer in (await harness.pool()).writers if not writer.closing}
         assert known == {2}
 
 
-async def test_an_endpoint_is_drained_under_load_and_taken_back() -> None:
-    async with running(None, None, **CALM) as harness:
-        await both_tunnels(harness)
+async def test_drain_and_resume_an_endpoint_under_load() -> None:
+    async with running(None, None, **SETTINGS) as harness:
+        await wait_connected(harness)
         first, second = harness.workers
         streams = [await harness.ingress.submit(request(8, 4)) for _ in range(8)]
         await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 8, "all offered")
@@ -196,161 +198,162 @@ async def test_an_endpoint_is_drained_under_load_and_taken_back() -> None:
             job.delta(1)
         for stream in streams:
             await stream.until(1)
-        here = list(first.jobs)
-        assert here and second.jobs
-        answer = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
-        assert (answer.endpoints, answer.routes) == (1, len(here))
+        draining_jobs = list(first.jobs)
+        assert draining_jobs and second.jobs
+        response = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
+        assert (response.endpoints, response.routes) == (1, len(draining_jobs))
         late = [await harness.ingress.submit(request(8, 1)) for _ in range(6)]
-        await eventually(lambda: len(second.jobs) + len(here) == 14, "all offered to the other")
-        assert first.jobs == here
-        shown = {one.worker: one for one in (await harness.pool()).endpoints}
-        assert shown["w0"].drained and not shown["w1"].drained
+        await eventually(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
+        assert first.jobs == draining_jobs
+        reported = {view.worker: view for view in (await harness.pool()).endpoints}
+        assert reported["w0"].drained and not reported["w1"].drained
         for job in second.jobs[-6:]:
             job.run()
         for stream in late:
             await stream.completed(1)
         assert not any(tunnel.closed for tunnel in first.tunnels if tunnel.routes)
-        for job in (*here, *second.jobs[:-6]):
+        for job in (*draining_jobs, *second.jobs[:-6]):
             job.finish()
         for stream in streams:
             assert (await stream.completed(4)).served.attempts == 1
         await eventually(lambda: all(tunnel.closed for tunnel in first.tunnels), "its tunnels close once empty")
         assert harness.metric("worker_losses_total", loss="process") == 0
         await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0", resume=True), timeout=TIMEOUT_S)
-        await both_tunnels(harness)
+        await wait_connected(harness)
         first.load = replace(first.load, queue_ms=1)
 
-        def back() -> bool:
-            first.send_heartbeat()  # as workers do, again and again
+        def heartbeat_received() -> bool:
+            first.send_heartbeat()  # Repeat it, because the new tunnel may not be elected yet.
             view = harness.router.monitor.fleet.view("w0")
             return view is not None and view.load.queue_ms == 1
 
-        await eventually(back, "heard on a tunnel of its own again")
-        await busy(harness, second)
+        await eventually(heartbeat_received, "a heartbeat after the resume")
+        await make_busy(harness, second)
         again = await harness.ingress.submit(request(8, 1))
-        await eventually(lambda: len(first.jobs) == len(here) + 1, "offered there again")
+        await eventually(lambda: len(first.jobs) == len(draining_jobs) + 1, "offered there again")
         first.jobs[-1].run()
         await again.completed(1)
 
 
-async def test_a_drain_of_nobody_is_an_error() -> None:
+async def test_draining_an_unknown_endpoint_is_an_error() -> None:
     async with running(None) as harness:
-        for asked in (
+        for message in (
             router_pb2.DrainEndpointRequest(worker="nobody"),
             router_pb2.DrainEndpointRequest(worker="w0", address="192.0.2.1:1"),
             router_pb2.DrainEndpointRequest(),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
+                await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
             assert status(caught) is grpc.StatusCode.NOT_FOUND
             assert read_error(caught.value).reason == "UNKNOWN_ENDPOINT"
 
 
-async def swapped(harness: Harness) -> None:
+async def swap_tunnels(harness: Harness) -> None:
     before = (await harness.pool()).generation
-    wanted = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
-    assert wanted.generation > before
-    await eventually(lambda: harness.metric("pool_generation") >= wanted.generation, "committed")
+    response = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
+    assert response.generation > before
+    await eventually(lambda: harness.metric("pool_generation") >= response.generation, "committed")
 
 
 async def test_a_swap_lets_routes_drain() -> None:
-    async with running(None, **CALM) as harness:
-        await both_tunnels(harness)
+    async with running(None, **SETTINGS) as harness:
+        await wait_connected(harness)
         old = list(harness.worker.tunnels)
-        running_there = await begun(harness, harness.worker, 4)
-        await swapped(harness)
+        streams = await start_streams(harness, harness.worker, 4)
+        await swap_tunnels(harness)
         assert not any(tunnel.closed for tunnel in old) and harness.metric("pool_writers", contour="draining") == 2
-        newer = await begun(harness, harness.worker, 2)
+        newer = await start_streams(harness, harness.worker, 2)
         assert not {tunnel_of(harness.worker, job).tunnel_id for _, job in newer} & {tunnel.tunnel_id for tunnel in old}
-        for stream, job in (*running_there, *newer):
+        for stream, job in (*streams, *newer):
             job.finish()
             assert (await stream.completed(6)).served.attempts == 1
         await eventually(lambda: all(tunnel.closed for tunnel in old), "closed once empty")
         assert {tunnel.closed.reason for tunnel in old if tunnel.closed} == {CloseReason.RETIRED}
 
 
-async def test_a_swap_that_closes_what_it_covers_resumes_it_unaltered() -> None:
-    async with running(None, max_worker_losses=1, **CALM) as harness:
-        await both_tunnels(harness)
+async def test_swap_with_close_covered_resumes_requests() -> None:
+    async with running(None, max_worker_losses=1, **SETTINGS) as harness:
+        await wait_connected(harness)
         await set_policy(harness, close_covered="true")
-        running_there = await begun(harness, harness.worker, 4)
-        await swapped(harness)
-        resumed = [await harness.worker.next() for _ in running_there]
+        streams = await start_streams(harness, harness.worker, 4)
+        await swap_tunnels(harness)
+        resumed = [await harness.worker.next() for _ in streams]
         for job in resumed:
             assert job.index == 1
             job.run()
-        for stream, old in running_there:
+        for stream, old in streams:
             assert (await stream.completed(6)).served.attempts == 2
             await asyncio.wait_for(old.ended.wait(), TIMEOUT_S)
         assert harness.metric("worker_losses_total", loss="process") == 0
         assert (await harness.pool()).policy["close_covered"] == "true"
 
 
-async def test_policy_changes_live_all_or_nothing() -> None:
-    async with running(None, **CALM) as harness:
-        await both_tunnels(harness)
-        ((stream, job),) = await begun(harness, harness.worker, 1)
-        answer = await set_policy(harness, writers_per_endpoint="4", stale_mode="never", required_cells="a@z, b@z")
-        assert answer.policy["writers_per_endpoint"] == "4" and answer.policy["required_cells"] == "a@z,b@z"
+async def test_set_pool_policy_is_live_and_atomic() -> None:
+    async with running(None, **SETTINGS) as harness:
+        await wait_connected(harness)
+        ((stream, job),) = await start_streams(harness, harness.worker, 1)
+        response = await set_policy(harness, writers_per_endpoint="4", stale_mode="never", required_cells="a@z, b@z")
+        assert response.policy["writers_per_endpoint"] == "4" and response.policy["required_cells"] == "a@z,b@z"
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
         job.finish()
         assert (await stream.completed(6)).served.attempts == 1
-        for knobs, words in (
+        for knobs, expected in (
             ({"writers_per_endpiont": "2"}, "writers_per_endpoint"),
             ({"stale_mode": "sometimes"}, "ttl"),
-            ({"probes": "maybe"}, "true or false"),
-            ({"pick_sample": "1.5"}, "whole number"),
+            ({"probes": "maybe"}, "boolean"),
+            ({"pick_sample": "1.5"}, "integer"),
             ({"idle_s": "soon"}, "a number"),
             ({"idle_s": "nan"}, "idle_s"),
+            ({"reconnect_max_s": "0.1"}, "must be at most reconnect_max_s"),
             ({"writers_per_endpoint": "3", "hold_max": "-1"}, "hold_max"),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await set_policy(harness, **knobs)
-            assert status(caught) is grpc.StatusCode.INVALID_ARGUMENT and words in (caught.value.details() or "")
+            assert status(caught) is grpc.StatusCode.INVALID_ARGUMENT and expected in (caught.value.details() or "")
             assert read_error(caught.value).values["knob"] in knobs
         assert (await harness.pool()).policy["writers_per_endpoint"] == "4"
         await set_policy(harness, required_cells="")
 
 
-async def test_the_pool_is_shown() -> None:
-    async with running(None, None, **CALM) as harness:
-        await both_tunnels(harness)
-        await busy(harness, harness.workers[1])
-        ((stream, job),) = await begun(harness, harness.workers[0], 1)
-        shown = await harness.pool()
-        assert (shown.readiness, shown.generation, shown.routes, shown.held) == ("ready", 1, 1, 0)
-        assert shown.cells == {f"{FINGERPRINT}@": 4}
-        assert [(one.worker, one.active, one.floor, one.listed) for one in shown.endpoints] == [
+async def test_get_pool_reports_tunnels_endpoints_and_policy() -> None:
+    async with running(None, None, **SETTINGS) as harness:
+        await wait_connected(harness)
+        await make_busy(harness, harness.workers[1])
+        ((stream, job),) = await start_streams(harness, harness.workers[0], 1)
+        reported = await harness.pool()
+        assert (reported.readiness, reported.generation, reported.routes, reported.held) == ("ready", 1, 1, 0)
+        assert reported.cells == {f"{FINGERPRINT}@": 4}
+        assert [(view.worker, view.active, view.floor, view.listed) for view in reported.endpoints] == [
             ("w0", 2, 2, True), ("w1", 2, 2, True),
         ]  # fmt: skip
-        assert {(one.contour, one.family, one.epoch) for one in shown.writers} == {("active", "ipv4", 1)}
-        assert sum(one.routes for one in shown.writers) == 1
-        assert set(shown.policy) == {field.name for field in fields(PoolPolicy)}
-        assert shown.map.hash == shown.map.committed_hash and not shown.HasField("pending")
+        assert {(view.contour, view.family, view.epoch) for view in reported.writers} == {("active", "ipv4", 1)}
+        assert sum(view.routes for view in reported.writers) == 1
+        assert set(reported.policy) == set(PoolPolicy.model_fields)
+        assert reported.map.hash == reported.map.committed_hash and not reported.HasField("pending")
         job.finish()
         await stream.completed(6)
 
 
-async def busy(harness: Harness, worker: ScriptedWorker) -> None:
-    """Nobody who can help it goes there."""
+async def make_busy(harness: Harness, worker: ScriptedWorker) -> None:
+    """Report a long queue, so that routing avoids this worker."""
     worker.load = replace(worker.load, queue_ms=60_000)
     worker.send_heartbeat()
 
-    def told() -> bool:
+    def load_reported() -> bool:
         view = harness.router.monitor.fleet.view(worker.name)
         return view is not None and view.load.queue_ms == 60_000
 
-    await eventually(told, f"{worker.name} is known to be busy")
+    await eventually(load_reported, f"{worker.name} is known to be busy")
 
 
-# --- readiness, and no cover at all ---
+# --- readiness and requests without a tunnel ---
 
 
 def readyz(harness: Harness) -> str:
-    return harness.service.metrics._answer("GET /readyz HTTP/1.1", {})[2].decode().strip()
+    return harness.service.metrics._respond("GET /readyz HTTP/1.1", {})[2].decode().strip()
 
 
-async def test_the_router_is_ready_when_its_pool_is_and_says_why_not() -> None:
+async def test_router_readiness_follows_the_pool() -> None:
     async with running() as harness, scripted_worker("late") as late:
         assert readyz(harness) == "not ready: no worker is in the endpoint map"
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -366,16 +369,16 @@ async def test_the_router_is_ready_when_its_pool_is_and_says_why_not() -> None:
         await eventually(lambda: readyz(harness).startswith("not ready: the tunnels to the workers are lost"), "lost")
 
 
-@pytest.mark.parametrize("knobs", [{"pool_no_coverage": "fail"}, {"pool_no_coverage_wait_s": 0.3}])
-async def test_a_request_without_cover_is_answered_in_the_policys_time(knobs: dict[str, Any]) -> None:
-    async with running(**knobs) as harness:
+@pytest.mark.parametrize("knobs", [{"no_coverage": "fail"}, {"no_coverage_wait_s": 0.3}])
+async def test_request_without_a_tunnel_fails_as_unavailable(knobs: dict[str, Any]) -> None:
+    async with running(pool=knobs) as harness:
         end = await (await harness.ingress.submit()).end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE and end.retry_after_ms > 0
         assert "no worker can be reached" in end.message
         assert len(harness.router.uncovered) == 0 and harness.metric("uncovered_refused_total") == 1
 
 
-async def test_no_more_requests_are_held_than_policy_says() -> None:
+async def test_hold_max_limits_held_requests() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S, "hold_max": 2}) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
@@ -387,18 +390,21 @@ async def test_no_more_requests_are_held_than_policy_says() -> None:
             await stream.end()
 
 
-async def test_a_held_request_goes_on_when_a_worker_comes_and_one_that_left_is_forgotten() -> None:
+async def test_held_request_runs_when_a_worker_appears() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness, scripted_worker("late", Job.run) as late:
-        stream, gone = await harness.ingress.submit(), await harness.ingress.submit()
+        stream, cancelled = await harness.ingress.submit(), await harness.ingress.submit()
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
-        gone.cancel()
-        await gone.end()
+        cancelled.cancel()
+        await cancelled.end()
         await harness.catalog.put(late.endpoint)
         await stream.completed(4)
 
 
-async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_other() -> None:
-    async with direct_only_worker() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
+async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
+    async with (
+        direct_only_worker() as (worker, address),
+        running(pool={"no_coverage": "direct"}, offer_timeout_ms=20_000) as harness,
+    ):
         endpoint = catalog_pb2.Endpoint(
             worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
@@ -407,33 +413,36 @@ async def test_direct_a_request_goes_round_the_pool_and_is_resumed_like_any_othe
         stream = await harness.ingress.submit(request(8, 5))
         end = await stream.completed(5)
         assert (end.served.workers, end.served.attempts) == (("w9",), 2)
-        assert [len(asked.request.tokens) for asked in worker.requests] == [8, 10]
+        assert [len(message.request.tokens) for message in worker.requests] == [8, 10]
         assert harness.metric("direct_calls_total") == 2
 
 
-async def test_direct_a_drained_worker_is_not_called_either() -> None:
-    async with direct_only_worker() as (worker, address), running(pool={"no_coverage": "direct"}, **CALM) as harness:
+async def test_direct_call_skips_a_drained_worker() -> None:
+    async with (
+        direct_only_worker() as (worker, address),
+        running(pool={"no_coverage": "direct"}, offer_timeout_ms=20_000) as harness,
+    ):
         endpoint = catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         await harness.catalog.put(endpoint)
-        asked = router_pb2.DrainEndpointRequest(worker="w9")
+        message = router_pb2.DrainEndpointRequest(worker="w9")
 
         def listed() -> bool:
-            return any(one.key.worker == "w9" for one in harness.router.workers.pool.status().pool.endpoints)
+            return any(view.key.worker == "w9" for view in harness.router.workers.pool.status().pool.endpoints)
 
-        await eventually(listed, "in effect")
-        await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
+        await eventually(listed, "the pool tracks the worker")
+        await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
         stream = await harness.ingress.submit(request(8, 5))
         await eventually(lambda: len(harness.router.uncovered) == 1, "held")
         assert not worker.requests
-        asked.resume = True
-        await harness.stub.DrainEndpoint(asked, timeout=TIMEOUT_S)
+        message.resume = True
+        await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
         await stream.completed(5)
 
 
-async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> None:
+async def test_held_requests_react_to_policy_and_map_changes() -> None:
     async with (
         direct_only_worker() as (_, address),
-        running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, **CALM) as harness,
+        running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, offer_timeout_ms=20_000) as harness,
     ):
         held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
@@ -442,7 +451,7 @@ async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> 
             assert isinstance(await stream.end(), ErrorDelivery)
         await set_policy(harness, no_coverage="direct")
         stream = await harness.ingress.submit(request(8, 5))
-        await eventually(lambda: len(harness.router.uncovered) == 1, "held, for nobody is in the map")
+        await eventually(lambda: len(harness.router.uncovered) == 1, "held because the map is empty")
         await harness.catalog.put(
             catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
@@ -452,27 +461,18 @@ async def test_who_is_held_hears_of_another_policy_and_another_map_at_once() -> 
 # --- settings ---
 
 
-def test_every_knob_of_the_pool_is_a_setting() -> None:
-    knobs = {field.name for field in fields(PoolPolicy)} - {"endpoint_grace_s"}
-    assert {name.removeprefix(PREFIX) for name in PoolSettings.model_fields if name.startswith(PREFIX)} == knobs
-    settings = RouterSettings(catalog="127.0.0.1:1", endpoint_grace_s=7, pool={"writers_per_endpoint": 3, "cores": 2})
-    policy = settings.pool_policy()
-    assert (policy.endpoint_grace_s, policy.writers_per_endpoint, policy.cores) == (7, 3, 2)
+def load_with_pool_table(folder: Path, table: str) -> RouterSettings:
+    path = folder / "segue.toml"
+    path.write_text(f"[router.pool]\n{table}")
+    return load(RouterSettings, ["--catalog", "catalog:1", "--config", str(path)], {})
 
 
-def test_every_setting_of_the_pool_is_documented_with_its_default() -> None:
-    text = Path(RouterSettings.__module__.replace(".", "/")).with_name("README.md").read_text()
-    for name, info in PoolSettings.model_fields.items():
-        if name.startswith(PREFIX):
-            (row,) = [line for line in text.splitlines() if line.startswith(f"| `{name}` | ")]
-            default = row.split(" | ")[1]
-            if isinstance(info.default, float | int) and not isinstance(info.default, bool):
-                assert float(default) == info.default, name
-            else:
-                shown = {(): "none", True: "true", False: "false"}.get(info.default, str(info.default))
-                assert default == shown, name
+def test_policy_is_read_from_the_config_table(tmp_path: Path) -> None:
+    settings = load_with_pool_table(tmp_path, 'writers_per_endpoint = 3\nfloor_mode = "static"')
+    assert settings.pool == PoolPolicy(writers_per_endpoint=3, floor_mode="static")
 
 
-def test_a_policy_that_cannot_be_is_refused_with_the_setting_named() -> None:
-    with pytest.raises(ValueError, match="pool_idle_writers_per_endpoint"):
-        RouterSettings(catalog="127.0.0.1:1", pool={"idle_writers_per_endpoint": 3})
+@pytest.mark.parametrize("line", ["idle_writers_per_endpoint = 3", "hold_max = -1", "no_such_key = 1"])
+def test_invalid_config_table_names_the_key(tmp_path: Path, line: str) -> None:
+    with pytest.raises(SettingsError, match=line.split()[0]):
+        load_with_pool_table(tmp_path, line)
