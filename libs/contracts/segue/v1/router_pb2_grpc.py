@@ -27,8 +27,9 @@ if _version_not_supported:
 
 
 class RouterStub:
-    """A router: advisory. Ranks candidates by predicted time to first token, offers a request to one worker, times the offer
-    out, retries elsewhere, resumes after a loss, fences everything late.
+    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
+    is lost.
     """
 
     def __init__(self, channel):
@@ -85,75 +86,76 @@ class RouterStub:
 
 
 class RouterServicer:
-    """A router: advisory. Ranks candidates by predicted time to first token, offers a request to one worker, times the offer
-    out, retries elsewhere, resumes after a loss, fences everything late.
+    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
+    is lost.
     """
 
     def Attach(self, request_iterator, context):
-        """A tunnel, dialed by an ingress to every router. Payloads are AttachMessages; one route per request, opened by its
-        submission. A lost tunnel cancels its requests.
+        """Opens a multiplexed tunnel from an ingress. Each request is one route (logical stream) of AttachMessages. Closing a
+        route or the tunnel cancels its requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Generate(self, request, context):
-        """One request by hand: deliveries until the terminal one. A terminal error also ends the call with its status.
+        """Runs one request without an ingress, for tools and debugging. An ErrorDelivery also ends the call with its status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancels a request wherever it came from. NOT_FOUND if it is not active here.
+        """Cancels a request, however it was submitted. Returns NOT_FOUND if it is not active at this router.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """How a request with these tokens would be routed now, without routing it.
+        """Shows how a request would be routed now, without running it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListWorkers(self, request, context):
-        """The workers this router knows, as last heard.
+        """Lists the known workers and their latest heartbeats.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPool(self, request, context):
-        """This router's tunnels to workers: contours, generations, floors, coverage, what was dropped.
+        """Returns the state of this router's tunnels to workers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainEndpoint(self, request, context):
-        """Takes a worker out of use at this router, or back in. Its tunnels take no new assignments and close when the running
-        ones have ended, at the latest at the pool's force-close deadline; it is offered nothing meanwhile. Holds until it is
-        taken back, until it leaves the map or comes back as a new process. This router's word alone: others, and the worker
-        itself, know nothing of it (Worker.Drain makes a worker leave). Idempotent. NOT_FOUND if no such endpoint is in effect.
+        """Stops or resumes sending new requests to a worker from this router only; Worker.Drain shuts a worker down instead.
+        Its tunnels close when their requests finish, or at the pool's force-close deadline. The drain lasts until it is
+        undone, the worker leaves the endpoint map or the worker restarts. Idempotent. Returns NOT_FOUND for an unknown
+        endpoint.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SwapGeneration(self, request, context):
-        """Makes every tunnel anew, as one generation: returns once it is wanted, GetPool shows how far it has come. The old
-        tunnels go on until it is covered and committed, then drain, or are closed at once if policy says so. One that is
-        pending already is joined. FAILED_PRECONDITION while there is no endpoint map.
+        """Starts replacing all worker tunnels with a new generation, or joins a swap in progress. Returns immediately;
+        GetPool shows the progress. The old tunnels serve until the new ones are ready. Returns FAILED_PRECONDITION if
+        there is no endpoint map yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPoolPolicy(self, request, context):
-        """Changes knobs of the pool, for live tunnels too; breaks no running assignment. All of them or, with INVALID_ARGUMENT,
-        none. Lasts until the router ends: its settings hold again then.
+        """Changes the pool policy until the router restarts, without interrupting requests. If any value is invalid, it
+        returns INVALID_ARGUMENT and changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,8 +218,9 @@ def add_RouterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Router:
-    """A router: advisory. Ranks candidates by predicted time to first token, offers a request to one worker, times the offer
-    out, retries elsewhere, resumes after a loss, fences everything late.
+    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
+    is lost.
     """
 
     @staticmethod
