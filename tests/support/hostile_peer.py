@@ -1,0 +1,159 @@
+"""Send invalid tunnel frames and messages to a service, and check that it counts each one and changes no state."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import grpc
+
+from libs.contracts.segue.v1 import tunnel_pb2
+from libs.tunnel import CarrierLostError, CloseReason, Counters, FrameKind, RouteClosedError, Tunnel, TunnelConfig
+from libs.tunnel.frames import checksum, encode_close
+from libs.tunnel.grpc_carrier import dial
+
+TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class Attack:
+    """One invalid input, and the counters that it must increase by one each."""
+
+    name: str
+    send: Callable[[], Awaitable[object]]
+    counters: Sequence[str]
+
+
+async def assert_rejected(
+    attacks: Sequence[Attack],
+    rng: random.Random,
+    read_counters: Callable[[], Counter[str]],
+    read_state: Callable[[], object],
+) -> None:
+    """Send the attacks in random order. After each, only its counters may have grown and the state must be intact."""
+    expected, state = read_counters(), read_state()
+    for attack in rng.sample(attacks, len(attacks)):
+        deadline = time.monotonic() + TIMEOUT_S
+        async with asyncio.timeout(TIMEOUT_S):
+            await attack.send()
+        expected.update(attack.counters)
+        while (read_counters() < expected or read_state() != state) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        assert read_counters() == expected, attack.name
+        assert read_state() == state, attack.name
+
+
+def prefixed(prefix: str, counts: Mapping[str, int]) -> Counter[str]:
+    """Return the counts with keys of the form `prefix/reason`."""
+    return Counter({f"{prefix}/{reason}": count for reason, count in counts.items()})
+
+
+def tunnel_counters(counters: Counters) -> Counter[str]:
+    """Return the tunnel layer's counts of corrupt frames, closed tunnels and handler crashes."""
+    counts = prefixed("corrupt", counters.corrupt) + prefixed("tunnel", counters.tunnels_closed)
+    counts["handler-errors"] = counters.handler_errors
+    return counts
+
+
+def garbage(rng: random.Random) -> bytes:
+    """Return bytes that are not a valid protobuf message."""
+    return b"\xff" * 12 + rng.randbytes(rng.randrange(200))
+
+
+def truncated(message: bytes, rng: random.Random) -> bytes:
+    return message[: -rng.randrange(1, 8)]
+
+
+def future_message(rng: random.Random) -> bytes:
+    """Return a valid protobuf message that has only the unknown field number 1000."""
+    body = rng.randbytes(rng.randrange(1, 60))
+    return b"\xc2\x3e" + bytes([len(body)]) + body
+
+
+async def send_control(tunnel: Tunnel, payload: bytes) -> None:
+    tunnel.try_control(payload)
+
+
+async def send_on_new_route(tunnel: Tunnel, payload: bytes) -> None:
+    """Open a route with `payload` and wait for the service to close it."""
+    route = await tunnel.open(payload)
+    with suppress(RouteClosedError):
+        while True:
+            await route.receive()
+
+
+def frame_attacks(
+    channel: grpc.aio.Channel, service: str, rng: random.Random, extra_counters: Sequence[str] = ()
+) -> list[Attack]:
+    """Return attacks that each open a tunnel and send one invalid frame, which must close that tunnel."""
+    limits = TunnelConfig()
+    data = _frame(FrameKind.DATA, [(0, rng.randbytes(64))])
+    flipped = bytearray(data)
+    flipped[-1 - rng.randrange(32)] ^= 1 << rng.randrange(8)
+
+    def corrupt(name: str, reason: str, frame: bytes, valid_frames: int = 1) -> Attack:
+        send = partial(_send_frame, channel, service, frame, valid_frames)
+        return Attack(name, send, (f"corrupt/{reason}", "tunnel/corrupt", *extra_counters))
+
+    def violation(name: str, frame: bytes) -> Attack:
+        return Attack(name, partial(_send_frame, channel, service, frame, 1), ("tunnel/protocol", *extra_counters))
+
+    return [
+        corrupt("garbage", "undecodable", garbage(rng), valid_frames=0),
+        corrupt("truncated frame", "undecodable", truncated(data, rng)),
+        corrupt("flipped bit", "checksum", bytes(flipped)),
+        corrupt("wrong checksum", "checksum", _frame(FrameKind.DATA, [(0, b"x")], crc32=rng.randrange(1, 1 << 31))),
+        corrupt("data without items", "shape", _frame(FrameKind.DATA, [])),
+        corrupt("short ping", "shape", _frame(FrameKind.PING, [(0, bytes(7))])),
+        corrupt("ping on a route", "shape", _frame(FrameKind.PING, [(5, bytes(8))])),
+        corrupt("two acks", "shape", _frame(FrameKind.ACK, [(0, bytes(8))] * 2)),
+        corrupt("pong without a nonce", "shape", _frame(FrameKind.PONG, [])),
+        corrupt("close without items", "shape", _frame(FrameKind.CLOSE, [])),
+        corrupt("close without a reason", "shape", _frame(FrameKind.CLOSE, [(7, b"")])),
+        corrupt("data labelled as close", "shape", _frame(FrameKind.CLOSE, [(7, b"\x0a\x01x")])),
+        corrupt("unknown close reason", "shape", _frame(FrameKind.CLOSE, [(7, b"\x08\x63")])),
+        corrupt("unknown kind", "kind", _frame(rng.randrange(6, 1 << 20), [(0, b"x")])),
+        corrupt("unset kind", "kind", _frame(0, [(0, b"x")])),
+        corrupt("missing first frame", "gap", data, valid_frames=0),
+        corrupt("skipped frames", "gap", _ping(4 + rng.randrange(1 << 30)), valid_frames=2),
+        corrupt("repeated frame", "replay", _ping(1)),
+        corrupt("replayed old frame", "replay", _ping(rng.randrange(1, 5)), valid_frames=5),
+        corrupt("replayed close", "replay", _frame(FrameKind.CLOSE, [(0, encode_close(CloseReason.SHUTDOWN, ""))], 1)),
+        corrupt("sequence number zero", "replay", _ping(0), valid_frames=0),
+        violation("too many items", _frame(FrameKind.DATA, [(0, b"x")] * (limits.max_items + 1))),
+        violation("oversized frame", _frame(FrameKind.DATA, [(0, bytes(limits.max_frame_bytes))])),
+        violation("ack of an unsent frame", _frame(FrameKind.ACK, [(0, b"\xff" * 8)])),
+    ]
+
+
+def _frame(kind: int, items: Sequence[tuple[int, bytes]], seq: int = 2, crc32: int | None = None) -> bytes:
+    return tunnel_pb2.Frame(
+        kind=kind,  # type: ignore[arg-type]
+        seq=seq,
+        crc32=checksum(items) if crc32 is None else crc32,
+        items=[tunnel_pb2.Item(conn_id=route_id, payload=payload) for route_id, payload in items],
+    ).SerializeToString()
+
+
+def _ping(seq: int) -> bytes:
+    return _frame(FrameKind.PING, [(0, bytes(8))], seq)
+
+
+async def _send_frame(channel: grpc.aio.Channel, service: str, frame: bytes, valid_frames: int) -> None:
+    """Send some valid pings and then `frame` on a new tunnel, and wait for the service to close it."""
+    carrier = dial(channel, "hostile", service)
+    try:
+        with suppress(CarrierLostError):
+            for seq in range(1, valid_frames + 1):
+                await carrier.write(_ping(seq))
+            await carrier.write(frame)
+            while await carrier.read() is not None:
+                pass
+    finally:
+        carrier.cancel()
