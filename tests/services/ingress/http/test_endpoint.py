@@ -101,6 +101,7 @@ async def test_slow_reader_gets_an_error_event(folder: Path) -> None:
         await harness.wait_idle()
 
 
+@pytest.mark.slow
 async def test_stalled_reader_times_out(folder: Path) -> None:
     async def send_large_batches(call: RouterCall) -> None:
         index = 0

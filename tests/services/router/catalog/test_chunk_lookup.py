@@ -146,6 +146,7 @@ async def test_late_response_fills_the_cache() -> None:
         assert len(harness.catalog.lookups) == 1
 
 
+@pytest.mark.slow
 async def test_catalog_outage_falls_back_to_prefill() -> None:
     async with running(None) as harness:
         await report_tier_costs(harness)

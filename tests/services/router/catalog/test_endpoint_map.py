@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from libs.controller.protocol import CompletedDelivery
 from libs.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, scripted_worker
@@ -21,6 +23,7 @@ async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
         assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
 
 
+@pytest.mark.slow
 async def test_unlisted_worker_drains_after_the_grace_period() -> None:
     short = {"pool": {"endpoint_grace_s": 0.3}}
     async with running(None, None, max_worker_losses=1, **short) as harness:
