@@ -278,6 +278,8 @@ class Interpreter:
 
     def _send_result(self, result: Result) -> None:
         self.results[result.status.name.lower()] += 1
+        if result.assignment not in self._admitted:
+            return  # Its reservation crashed, and the worker is shutting down.
         self._admitted[result.assignment].trace.finish(result)
         sink = self._sinks.pop(result.assignment)
         if self._held_results is not None:

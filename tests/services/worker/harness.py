@@ -171,6 +171,7 @@ class RunningWorker(Worker):
     """A worker with a gRPC client and test helpers attached."""
 
     engine: PausableEngine
+    registration: FakeRegistration
     target: str
     stub: worker_pb2_grpc.WorkerStub
 
