@@ -1,7 +1,7 @@
-"""Immutable values of the catalog, as the controller sees them (mirrors `protos/segue/v1/catalog.proto`).
+"""Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
-A `Chunk` never changes once it is known but for layer groups that are added; replicas come and go and are therefore
-beside it, in `Node`.
+A record in the catalog is called a fact. A chunk's fact only ever gains layer groups, while its SSD replicas come and
+go, so `Node` keeps the two apart.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from enum import IntEnum
 
 
 class ReplicaState(IntEnum):
-    """State of one group of one chunk in one chunk directory; values are the proto's."""
+    """State of an SSD replica. The numbers match the proto."""
 
     UNSPECIFIED = 0
     COPYING = 1
@@ -22,7 +22,7 @@ class ReplicaState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class LayerGroup:
-    """Attention layers with equal window, KV heads, head dimension and dtype. `window` 0 = full attention."""
+    """Attention layers that share a KV cache layout. `window` is in tokens; 0 means full attention."""
 
     name: str
     layers: tuple[int, ...]
@@ -34,7 +34,7 @@ class LayerGroup:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model variant: everything that must be equal for attention state to be exchangeable."""
+    """A model variant. Workers can exchange KV cache only if their variants have the same `fingerprint`."""
 
     fingerprint: str
     groups: tuple[LayerGroup, ...]
@@ -48,7 +48,7 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A worker's tunnel address and what is behind it."""
+    """A registered worker process: its address, its location and the fingerprints of the models it serves."""
 
     worker: str
     epoch: int
@@ -62,7 +62,7 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Where one group of one chunk lies in the object store; `size` in bytes."""
+    """The location of one layer group of a chunk in the object store. `size` is in bytes."""
 
     group: str
     bucket: str
@@ -74,7 +74,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One group of one chunk in the chunk directory with UUID `volume_id`."""
+    """A copy of one layer group of a chunk on a worker's SSD volume."""
 
     volume_id: str
     group: str
@@ -84,7 +84,10 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Attention state of tokens `[start, end)` behind the prefix named `parent`."""
+    """The KV cache of token positions `[start, end)`, following the prefix whose hash is `parent`.
+
+    A tail is a final chunk that is shorter than the chunk size.
+    """
 
     hash: str
     parent: str
@@ -99,7 +102,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A chunk with its ready replicas."""
+    """One link of a prefix's hash chain: a chunk and its ready replicas (`ChunkEntry` in the proto)."""
 
     chunk: Chunk
     replicas: tuple[Replica, ...] = ()

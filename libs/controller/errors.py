@@ -1,14 +1,14 @@
-"""The two kinds of error.
+"""Exceptions of the controller.
 
-*Ours* (`ControllerBugError`, `EncodingError`): shell or machine broke the contract; raised, not caught to go on.
-*Theirs* (late, repeated, malformed, foreign): never raised by a machine; fenced, a no-op, counted by `Fence`.
+`ControllerBugError` and `EncodingError` indicate a bug in this process. `WireError` indicates invalid bytes from a
+peer. A valid message that is late or duplicated raises nothing: the machines ignore and count it (see `fences`).
 """
 
 from __future__ import annotations
 
 
 class ControllerBugError(AssertionError):
-    """An event that cannot happen in this state came from our own side. Carries state and event."""
+    """A local component produced an event that is impossible in the machine's current state."""
 
     def __init__(self, state: str, event: str, detail: str = "") -> None:
         super().__init__(f"{event} is impossible in {state}{': ' + detail if detail else ''}")
@@ -17,7 +17,7 @@ class ControllerBugError(AssertionError):
 
 
 class EncodingError(ValueError):
-    """A value that cannot be encoded: out of range or not in its enum. `field` is its path, e.g. `Offer.epoch`."""
+    """A value does not fit its protobuf field. `field` is the path to the value, such as `Offer.epoch`."""
 
     def __init__(self, field: str, detail: str) -> None:
         super().__init__(f"{field} {detail}")
@@ -25,7 +25,7 @@ class EncodingError(ValueError):
 
 
 class LocalOnlyError(EncodingError):
-    """A value that must not cross the tunnel (a timer, a handle, tensor bytes) reached the encoder."""
+    """A process-local object, such as a timer, a handle or a tensor, was passed to the encoder."""
 
     def __init__(self, field: str, value: object) -> None:
         kind = f"{type(value).__module__}.{type(value).__qualname__}"
@@ -35,7 +35,7 @@ class LocalOnlyError(EncodingError):
 
 
 class WireError(ValueError):
-    """Bytes from the other side that are no valid message; `reason` is a short label for the counter."""
+    """A peer sent bytes that are not a valid message. `reason` is a short label for metrics."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)

@@ -1,8 +1,6 @@
-"""Fences: named guards that turn what is late, repeated or foreign into a counted no-op.
+"""Fences are named guards that make a state machine ignore and count late, duplicate or misdirected events.
 
-A machine asks `stops(name, condition)` at every such place and does nothing more if the answer is yes. The names are
-enums, so that all of them can be listed, their counts exported, and each of them be taken away in a mutation run (by a
-subclass of `Fence`) to see that a checker notices.
+Each guard has an enum member, so that its count can be exported as a metric and the mutation test can disable it.
 """
 
 from __future__ import annotations
@@ -12,31 +10,31 @@ from enum import Enum
 
 
 class RouterFence(Enum):
-    """Why an event changed nothing at the router."""
+    """Reasons why the router machine ignores an event."""
 
     DUPLICATE_SUBMISSION = "duplicate-submission"
-    UNKNOWN_REQUEST = "unknown-request"  # over, or never here
-    OTHER_ORIGIN = "other-origin"  # about an earlier submission of the id
+    UNKNOWN_REQUEST = "unknown-request"  # The request has ended or was never submitted here.
+    OTHER_ORIGIN = "other-origin"  # The event refers to another submission of the same request id.
     STALE_PLAN = "stale-plan"
-    STALE_ATTEMPT = "stale-attempt"  # not the active assignment
-    WRONG_WORKER = "wrong-worker"  # the active assignment, from a worker that does not have it
+    STALE_ATTEMPT = "stale-attempt"  # The event refers to an attempt that is not the active one.
+    WRONG_WORKER = "wrong-worker"  # The sender is not the worker of the active attempt.
     WRONG_EPOCH = "wrong-epoch"
-    WRONG_PHASE = "wrong-phase"  # the table has no such transition
-    MALFORMED_DELTA = "malformed-delta"  # no tokens, or another number of logprobs than of tokens
+    WRONG_PHASE = "wrong-phase"  # The transition table has no row for the event.
+    MALFORMED_DELTA = "malformed-delta"  # The delta is empty, or its logprobs do not match its tokens.
     DUPLICATE_DELTA = "duplicate-delta"
     OVERLAPPING_DELTA = "overlapping-delta"
     DELTA_GAP = "delta-gap"
     OVER_BUDGET = "over-budget"
-    USAGE_MISMATCH = "usage-mismatch"  # counted only: a result that claims fewer tokens than were delivered
+    USAGE_MISMATCH = "usage-mismatch"  # A result reports fewer tokens than were delivered. It still applies.
 
 
 class WorkerFence(Enum):
-    """Why an event changed nothing at the worker."""
+    """Reasons why the worker machine ignores an event."""
 
     UNKNOWN_ASSIGNMENT = "unknown-assignment"
     WRONG_EPOCH = "wrong-epoch"
-    FENCED = "fenced"  # a local event about an assignment that was cancelled or has ended
-    NO_TUNNEL = "no-tunnel"  # a lost tunnel without assignments
+    FENCED = "fenced"  # The assignment was cancelled or has ended.
+    NO_TUNNEL = "no-tunnel"  # The lost tunnel carried no assignments.
     ALREADY_DRAINING = "already-draining"
     NOT_DRAINING = "not-draining"
 
@@ -45,17 +43,17 @@ FenceName = RouterFence | WorkerFence
 
 
 class Fence:
-    """Counts by (event, fence)."""
+    """Evaluates the guards of one machine and counts ignored events by (event type, reason)."""
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[str, FenceName]] = Counter()
 
     def stops(self, name: FenceName, condition: bool, event: object) -> bool:
-        """Whether `event` must be ignored; counts it if so."""
+        """Return `condition`, which is true if `event` must be ignored, and count the event in that case."""
         if condition:
             self.count(name, event)
         return condition
 
     def count(self, name: FenceName, event: object) -> None:
-        """Counts without asking."""
+        """Count `event` under the given reason."""
         self.counts[type(event).__name__, name] += 1

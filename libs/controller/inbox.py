@@ -1,5 +1,7 @@
-"""Events on their way to a machine, one at a time. What obeying an effect gives rise to waits until all effects of the
-event at hand have been obeyed: a machine is never entered twice. Pure.
+"""Serializes the events of a state machine, which is not reentrant.
+
+Applying an effect can produce a new event synchronously, for example when an offer cannot be sent. The inbox defers
+that event until all effects of the current event have been applied.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ E = TypeVar("E")
 
 
 class Inbox(Generic[E]):
-    """`handle` lets the machine handle one event and obeys it."""
+    """A FIFO of events in front of `handle`, which passes one event to the machine and applies its effects."""
 
     def __init__(self, handle: Callable[[E], None]) -> None:
         self._handle = handle
@@ -20,7 +22,7 @@ class Inbox(Generic[E]):
         self._feeding = False
 
     def feed(self, event: E) -> None:
-        """Handles the event and all that follows from it; from within, afterwards. Raises what `handle` does."""
+        """Handle `event` now, or queue it if called from within `handle`. Exceptions from `handle` propagate."""
         self._events.append(event)
         if self._feeding:
             return
@@ -32,5 +34,5 @@ class Inbox(Generic[E]):
             self._feeding = False
 
     def clear(self) -> None:
-        """What waits is forgotten."""
+        """Discard the queued events."""
         self._events.clear()

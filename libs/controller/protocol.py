@@ -1,10 +1,10 @@
-"""The values router and worker exchange: frozen, hashable where their fields are, and free of anything local.
+"""Immutable messages exchanged between ingress, router and worker.
 
-They mirror `protos/segue/v1/{common,worker,router}.proto` field by field; enum values are the protos' numbers. `wire`
-translates. Durations are milliseconds and mean "what remains"; tokens are ids; hashes are lowercase hex.
+The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field, and the protos document every field.
+To add a field, add it in both places; `wire.convert` then converts it.
 
-Boundary (controller.md): of a request with n tokens the first n - 1 are *processed*; the last is *pending*: it is fed
-to the model first and never is part of the hash chain.
+Durations are in milliseconds, tokens are token ids, and hashes are lowercase hex. An epoch identifies one process of a
+worker and increases at each restart. A fingerprint identifies a model variant with a compatible KV cache.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from libs.controller.catalog_facts import Node
 
 
 class Tier(IntEnum):
-    """Where the state behind a prefix lies, cheapest first."""
+    """The location of a prefix's KV cache, cheapest first.
+
+    INFLIGHT means that the worker is prefilling the prefix now. NONE means that the prefix must be computed.
+    """
 
     UNSPECIFIED = 0
     GPU = 1
@@ -27,7 +30,7 @@ class Tier(IntEnum):
     OBJECT = 6
     NONE = 7
 
-    __hash__ = int.__hash__  # an enum hashes its name, in Python: tiers are keys where it counts
+    __hash__ = int.__hash__  # Faster than Enum.__hash__; routing uses tiers as keys on its hot path.
 
 
 class FinishReason(IntEnum):
@@ -39,7 +42,7 @@ class FinishReason(IntEnum):
 
 
 class DeclineReason(IntEnum):
-    """Why a worker declined an offer; each is final for that offer."""
+    """Why a worker declined an offer."""
 
     UNSPECIFIED = 0
     WRONG_EPOCH = 1
@@ -55,7 +58,7 @@ class DeclineReason(IntEnum):
 
 
 class ResultStatus(IntEnum):
-    """What an assignment's end means."""
+    """How an assignment ended."""
 
     UNSPECIFIED = 0
     COMPLETED = 1
@@ -64,7 +67,7 @@ class ResultStatus(IntEnum):
 
 
 class StatusCode(IntEnum):
-    """The gRPC status codes the router delivers, by their meaning (google.rpc.Code)."""
+    """The gRPC status codes (google.rpc.Code) with which the router can fail a request."""
 
     INVALID_ARGUMENT = 3
     DEADLINE_EXCEEDED = 4
@@ -78,7 +81,7 @@ class StatusCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """How tokens are drawn; zero means off. `seed` is always set (ingress draws one)."""
+    """Sampling parameters. Zero disables a parameter. Ingress always sets `seed`, so a resume is reproducible."""
 
     temperature: float = 0.0
     top_p: float = 0.0
@@ -95,7 +98,7 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True)
 class TraceContext:
-    """W3C trace context; an empty `traceparent` = not traced."""
+    """W3C trace context. `traceparent` is empty if the request is not traced."""
 
     traceparent: str = ""
     tracestate: str = ""
@@ -103,7 +106,11 @@ class TraceContext:
 
 @dataclass(frozen=True, slots=True)
 class GenerationRequest:
-    """One generation. A resume changes `tokens`, `max_new_tokens` and `deadline_ms` only."""
+    """A tokenized request for one completion.
+
+    `tokens[:output_start]` is the prompt. When a stream is resumed on another worker, the tokens generated so far are
+    appended to `tokens`, and `max_new_tokens` and `deadline_ms` are reduced.
+    """
 
     request_id: str
     model: str
@@ -115,19 +122,19 @@ class GenerationRequest:
     sampling: Sampling = Sampling()
     stop_token_ids: tuple[int, ...] = ()
     choice_index: int = 0
-    deadline_ms: int = 0  # what remains; 0 = the router's default
+    deadline_ms: int = 0  # Time remaining; 0 selects the router's default.
     priority: int = 0
     trace: TraceContext = TraceContext()
 
     @property
     def processed(self) -> int:
-        """Tokens that may be part of the hash chain: all but the pending one."""
+        """The longest prefix that can come from the cache. The last token must be run to obtain its logits."""
         return len(self.tokens) - 1
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class AssignmentId:
-    """One attempt of one request. Attempts start at 1 and only grow."""
+    """Identifies one attempt to run a request on a worker. Attempt numbers start at 1 and increase."""
 
     request_id: str
     attempt: int
@@ -144,10 +151,10 @@ class TierTokens:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Cumulative for its scope: an attempt in a `Delta`, a request in a delivery.
+    """Cumulative token counts, for one attempt in a `Delta` and for the whole request in a delivery.
 
-    `prompt_tokens` is the request's prompt (`output_start`) in every attempt. In the first delivering attempt
-    prompt_tokens = cached_tokens + computed_tokens.
+    `prompt_tokens` is the original prompt length in every attempt. In the first attempt that delivers tokens, it equals
+    `cached_tokens + computed_tokens`.
     """
 
     prompt_tokens: int = 0
@@ -160,7 +167,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """Measured times of one attempt, ms; 0 where a phase did not happen."""
+    """Measured durations of the phases of one attempt. A phase that did not occur is 0."""
 
     queue_ms: float = 0.0
     restore_ms: float = 0.0
@@ -171,7 +178,7 @@ class Timings:
 
 @dataclass(frozen=True, slots=True)
 class TokenLogprobs:
-    """Log probabilities of one drawn token and its alternatives, most likely first."""
+    """Log probabilities of a sampled token and of its alternatives, most likely first."""
 
     logprob: float
     top_ids: tuple[int, ...] = ()
@@ -180,7 +187,7 @@ class TokenLogprobs:
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One way to run a request on one worker from one prefix boundary. Times are predictions in ms."""
+    """A routing option: a worker, the cached prefix it would start from, and the predicted costs."""
 
     worker: str
     epoch: int
@@ -206,10 +213,11 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class RankedCandidate:
-    """A candidate and the nodes its worker would restore: from the first not resident up to the boundary.
+    """A candidate with the additional data needed to build an offer.
 
-    `uncorrected_queue_ms`: the candidate's queue before the correction, which is the one a worker can compare with its
-    own count: the offer carries this one.
+    Attributes:
+        chain: The chunks the worker would restore, starting with the first one that is not on its device.
+        uncorrected_queue_ms: The predicted queue time before calibration, comparable with the worker's own estimate.
     """
 
     candidate: Candidate
@@ -219,7 +227,7 @@ class RankedCandidate:
 
 @dataclass(frozen=True, slots=True)
 class Pruned:
-    """How many candidates were not ranked for one reason (`context`, `dominated`, `draining`, `break-even`, …)."""
+    """The number of candidates that routing rejected for one reason, such as `context` or `draining`."""
 
     reason: str
     count: int
@@ -230,7 +238,7 @@ class Pruned:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A request, offered to one worker process from one prefix boundary."""
+    """Asks one worker process to run a request, restoring `chain` first. The worker may decline."""
 
     assignment: AssignmentId
     epoch: int
@@ -242,7 +250,7 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Gives up an assignment; what is not this assignment is left alone."""
+    """Tells a worker to stop one assignment. Other attempts of the same request are unaffected."""
 
     assignment: AssignmentId
     epoch: int
@@ -250,7 +258,7 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Pages:
-    """Pages of one layer group by state: free + reserved + loading + resident + evicting = total."""
+    """KV cache pages of one layer group by state: free + reserved + loading + resident + evicting = total."""
 
     total: int = 0
     free: int = 0
@@ -263,7 +271,7 @@ class Pages:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Queue and page counts at one moment; `pages` of the largest layer group."""
+    """A worker's queue time, its assignment counts, and the page counts of its largest layer group."""
 
     queue_ms: float = 0.0
     active: int = 0
@@ -274,7 +282,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class OfferReply:
-    """Accepts (pages are reserved and the assignment runs) or declines an offer."""
+    """A worker's answer to an offer. An acceptance means that KV cache capacity is already reserved."""
 
     assignment: AssignmentId
     epoch: int
@@ -286,7 +294,7 @@ class OfferReply:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """New tokens in order; `index` counts the request's generated tokens over all attempts, from zero."""
+    """Newly generated tokens. `index` is the position of the first one in the request's output, across attempts."""
 
     assignment: AssignmentId
     epoch: int
@@ -294,12 +302,12 @@ class Delta:
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
-    timings: Timings = Timings()  # in the attempt's first delta, with which they are complete
+    timings: Timings = Timings()  # Set only in the attempt's first delta.
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The end of an assignment."""
+    """A worker's final message for an assignment."""
 
     assignment: AssignmentId
     epoch: int
@@ -308,12 +316,12 @@ class Result:
     error: str = ""
     usage: Usage = Usage()
     timings: Timings = Timings()
-    heartbeat: int = 0  # number of the last one that was sent to this router before; 0 = none was
+    heartbeat: int = 0  # Sequence number of the last heartbeat sent to this router before the result, or 0.
 
 
 @dataclass(frozen=True, slots=True)
 class Resident:
-    """A prefix boundary the worker holds in device pages (GPU), is computing (INFLIGHT) or has in memory (RAM)."""
+    """A prefix of `end` tokens that a worker has on its device (GPU), in host memory (RAM) or in prefill."""
 
     hash: str
     end: int
@@ -325,7 +333,7 @@ class Resident:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """A prefix no longer held in a tier."""
+    """A prefix that a worker no longer has in the given tier."""
 
     hash: str
     tier: Tier
@@ -341,7 +349,7 @@ class PrefillCost:
 
 @dataclass(frozen=True, slots=True)
 class DecodeCost:
-    """Measured ms of one decode step over `lanes` active lanes."""
+    """Measured duration of one decode step at a batch size of `lanes`."""
 
     lanes: int
     step_ms: float
@@ -349,7 +357,10 @@ class DecodeCost:
 
 @dataclass(frozen=True, slots=True)
 class TierCost:
-    """Measured cost of one tier; GPU stands for staging to device. `break_even_tokens` 0 = not measured."""
+    """Measured cost of reading from a tier. For GPU it is the cost of the host-to-device copy.
+
+    `break_even_tokens` is the prefix length above which restoring beats prefill, or 0 if it was not measured.
+    """
 
     tier: Tier
     latency_ms: float
@@ -359,7 +370,11 @@ class TierCost:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """What a worker observes of itself. `sequence` starts at 1 per router-worker pair, without gaps."""
+    """A worker's periodic report of its load, measured costs and cached prefixes.
+
+    `resident` and `gone` are changes since the previous heartbeat, unless `snapshot` is set. `sequence` counts from 1
+    for each router, so that the router can detect a missed change.
+    """
 
     worker: str
     epoch: int
@@ -384,19 +399,19 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Router to worker: send a snapshot of the resident prefixes next."""
+    """Asks a worker to list all its cached prefixes in the next heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class ElectTunnel:
-    """Router to worker: this tunnel carries the pair's heartbeats from now on; older terms are ignored."""
+    """Tells a worker to send this router's heartbeats on this tunnel. The highest `term` wins."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class UnknownMessage:
-    """A message of a type this version does not know: its bytes, kept so that it can be passed on unharmed."""
+    """The raw bytes of a message type that this version does not know, such as one from a newer peer."""
 
     data: bytes
 
@@ -409,9 +424,11 @@ TunnelValue = Offer | Cancel | OfferReply | Delta | Result | Heartbeat | Snapsho
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A request from ingress; `delivered` tokens at the end of `request.tokens` went out through another router.
+    """A request that ingress sends to a router.
 
-    `fingerprint`: the variant that produced them, the only one that goes on; "" = none delivered, or unknown: any.
+    Attributes:
+        delivered: Tokens at the end of `request.tokens` that the client already received through another router.
+        fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
     """
 
     request: GenerationRequest
@@ -421,14 +438,14 @@ class Submission:
 
 @dataclass(frozen=True, slots=True)
 class CancelRequest:
-    """Cancels a request wherever it came from."""
+    """Asks a router to cancel a request."""
 
     request_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptReport:
-    """What one attempt cost up to its first token. Its input is the prompt plus `resumed_at` generated tokens."""
+    """The cost of one attempt up to its first token. Its input is the prompt plus `resumed_at` output tokens."""
 
     attempt: int
     worker: str
@@ -443,7 +460,7 @@ class AttemptReport:
 
 @dataclass(frozen=True, slots=True)
 class TokensDelivery:
-    """New tokens of variant `fingerprint`; `index` among all generated tokens of the request."""
+    """New tokens for the client. `index` is the position of the first one in the request's output."""
 
     request_id: str
     index: int
@@ -451,12 +468,16 @@ class TokensDelivery:
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
     fingerprint: str = ""
-    started: tuple[AttemptReport, ...] = ()  # one entry with an attempt's first tokens
+    started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
 
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """How a request was served: tier, timings and prediction describe the first attempt that delivered."""
+    """How a request was served.
+
+    `worker` and `epoch` describe the last attempt, and `workers` lists the workers that produced tokens. The tier,
+    timings and prediction describe the first attempt that produced tokens.
+    """
 
     worker: str = ""
     workers: tuple[str, ...] = ()
@@ -469,7 +490,7 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class CompletedDelivery:
-    """The regular end."""
+    """The final delivery of a request that finished normally."""
 
     request_id: str
     finish_reason: FinishReason
@@ -479,7 +500,7 @@ class CompletedDelivery:
 
 @dataclass(frozen=True, slots=True)
 class ErrorDelivery:
-    """The irregular end. `message` names the value and the remedy, never a tenant's data."""
+    """The final delivery of a failed request. `message` never contains tenant data."""
 
     request_id: str
     code: StatusCode
@@ -491,7 +512,7 @@ class ErrorDelivery:
 
 @dataclass(frozen=True, slots=True)
 class CancelledDelivery:
-    """The end after a cancel."""
+    """The final delivery of a cancelled request."""
 
     request_id: str
     usage: Usage = Usage()
@@ -502,16 +523,19 @@ Delivery = TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDeliver
 AttachValue = Submission | CancelRequest | Delivery | UnknownMessage
 
 Process = tuple[str, int]
+"""A worker process, identified by worker id and epoch."""
 
 
 def pages_needed(tokens: int, max_new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
-    """Pages to reserve for a whole sequence of which `resident_tokens` (from the start) are in device pages already.
+    """Return the number of new pages that a request needs for its input and its maximum output.
 
-    Full resident pages are shared. A partial last page of the resident prefix may be shared too, so one page more is
-    counted for its copy before this assignment writes to it. All counts are of the largest layer group.
+    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing.
+
+    Raises:
+        ValueError: If `page_tokens` is less than 1 or a token count is negative.
     """
     if page_tokens < 1 or min(tokens, max_new_tokens, resident_tokens) < 0:
         raise ValueError(f"page_tokens {page_tokens} must be at least 1 and token counts not negative")
     total = -(-(tokens + max_new_tokens) // page_tokens)
-    # A partial resident page is not subtracted: its copy is the page more.
+    # A partly filled last page is not subtracted, because it is copied before it is written.
     return max(0, total - resident_tokens // page_tokens)

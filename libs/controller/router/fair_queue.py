@@ -1,15 +1,13 @@
-"""The bounded queue of requests that wait for capacity: streams first, then weighted fair by tenant, priority, arrival.
+"""A bounded, weighted fair queue for requests that wait for worker capacity.
 
-Requests whose stream has already begun (worker or router lost) come before all others and are not bounded here: their
-number is bounded by what was admitted. Among the rest, start-time fair queueing: a tenant's virtual time advances by
-cost / weight when one of its requests leaves the queue for a worker; the tenant with the least virtual time is next,
-and within it the largest priority, then the earliest arrival. A tenant that was absent starts at the virtual time of
-the last one served, so that idling saves up no credit. Cost is the request's tokens (prompt and budget), so that shares
-are of work and not of requests.
+Interrupted streams are served first and are exempt from the size limits, because they were already admitted once.
 
-A waiter that is *lent* tries a slot: either it is gone for good (`settle`), or its plan found no room and it comes back
-to its old place (`restore`). Until then its cost counts for who is next, but no virtual time moves: under overload most
-tries fail, and they must leave no trace in anybody's share.
+Other requests use start-time fair queueing. Each tenant has a virtual time that advances by cost / weight when one of
+its requests is served, and the tenant with the lowest virtual time goes next. Within a tenant, requests are ordered by
+priority and then by arrival. A returning tenant starts at the current virtual time, so idling earns no credit.
+
+Dequeuing has two steps, because under overload most dequeued requests still find no worker. `checkout` removes a
+request tentatively. `commit` then charges its tenant, or `restore` puts it back without changing any tenant's share.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from enum import Enum
 
 
 class Refusal(Enum):
-    """Which bound refused a waiter."""
+    """The limit that prevented a request from being queued: the total or the per-tenant size."""
 
     QUEUE = "queue"
     TENANT = "tenant"
@@ -28,7 +26,13 @@ class Refusal(Enum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Waiter:
-    """Ordered within its tenant; `key` identifies it."""
+    """A queue entry, which sorts by priority and then by arrival.
+
+    Attributes:
+        key: The request id.
+        cost: Input plus maximum output tokens, so that tenants share work rather than request counts.
+        streaming: Whether the client has already received tokens.
+    """
 
     negative_priority: int
     arrival: int
@@ -40,24 +44,24 @@ class Waiter:
 
 @dataclass(slots=True)
 class _Tenant:
-    virtual: float
+    virtual_time: float
     waiters: list[Waiter] = field(default_factory=list)
-    trying: dict[str, float] = field(default_factory=dict)  # costs of those that are lent, by key
+    checked_out: dict[str, float] = field(default_factory=dict)  # Cost by request id.
 
 
 class FairQueue:
-    """See the module."""
+    """Orders waiting requests fairly across tenants. A tenant that is missing from `weights` has weight 1."""
 
-    def __init__(self, bound: int, tenant_bound: int, weights: dict[str, float] | None = None) -> None:
-        self._bound = bound
-        self._tenant_bound = tenant_bound
+    def __init__(self, max_size: int, max_per_tenant: int, weights: dict[str, float] | None = None) -> None:
+        self._max_size = max_size
+        self._max_per_tenant = max_per_tenant
         self._weights = weights or {}
         self._streams: list[Waiter] = []
         self._tenants: dict[str, _Tenant] = {}
         self._by_key: dict[str, Waiter] = {}
-        self._bounded = 0
-        self._virtual = 0.0  # of the last tenant served
-        self._idle: dict[str, float] = {}  # virtual times ahead of the last one served, of tenants without waiters
+        self._non_streaming_count = 0
+        self._virtual_time = 0.0  # The virtual time of the tenant that was served last.
+        self._idle: dict[str, float] = {}  # Virtual times of idle tenants that are still ahead of their share.
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -66,44 +70,44 @@ class FairQueue:
         return key in self._by_key
 
     def tenant_length(self, tenant: str) -> int:
-        """Waiters of a tenant, streams apart."""
+        """Return the number of a tenant's queued requests, excluding interrupted streams."""
         entry = self._tenants.get(tenant)
         return len(entry.waiters) if entry else 0
 
     def add(self, waiter: Waiter) -> Refusal | None:
-        """Queues it, or says which bound forbids it."""
+        """Queue a request and return None, or return the limit that it would exceed."""
         if not waiter.streaming:
-            if self._bounded >= self._bound:
+            if self._non_streaming_count >= self._max_size:
                 return Refusal.QUEUE
-            if self.tenant_length(waiter.tenant) >= self._tenant_bound:
+            if self.tenant_length(waiter.tenant) >= self._max_per_tenant:
                 return Refusal.TENANT
         self._insert(waiter)
         return None
 
     def restore(self, waiter: Waiter) -> None:
-        """Puts back one that was lent, in its old place, whatever the bounds."""
+        """Return a checked-out request to its previous position, ignoring the size limits."""
         self._insert(waiter)
         if not waiter.streaming:
-            del self._tenants[waiter.tenant].trying[waiter.key]
+            del self._tenants[waiter.tenant].checked_out[waiter.key]
 
-    def settle(self, waiter: Waiter) -> None:
-        """One that was lent does not come back: it is charged to its tenant."""
+    def commit(self, waiter: Waiter) -> None:
+        """Make a checkout final and charge the request's cost to its tenant."""
         if waiter.streaming:
             return
         tenant = self._tenants[waiter.tenant]
-        self._virtual = max(self._virtual, tenant.virtual)
-        tenant.virtual += tenant.trying.pop(waiter.key) / self._weight(waiter.tenant)
-        self._leave_if_idle(waiter.tenant)
+        self._virtual_time = max(self._virtual_time, tenant.virtual_time)
+        tenant.virtual_time += tenant.checked_out.pop(waiter.key) / self._weight(waiter.tenant)
+        self._remove_tenant_if_idle(waiter.tenant)
 
     def take(self) -> Waiter | None:
-        """The next waiter, for good."""
-        waiter = self.lend(set())
+        """Check out and commit the next request, if there is one."""
+        waiter = self.checkout(set())
         if waiter is not None:
-            self.settle(waiter)
+            self.commit(waiter)
         return waiter
 
-    def lend(self, skip: set[str]) -> Waiter | None:
-        """The next waiter whose key is not in `skip`; `settle` or `restore` must follow."""
+    def checkout(self, skip: set[str]) -> Waiter | None:
+        """Tentatively remove the next request whose key is not in `skip`. `commit` or `restore` must follow."""
         for waiter in self._streams:
             if waiter.key not in skip:
                 self._remove(waiter)
@@ -111,7 +115,7 @@ class FairQueue:
         best: tuple[float, str] | None = None
         chosen: Waiter | None = None
         for name, tenant in self._tenants.items():
-            rank = (tenant.virtual + sum(tenant.trying.values()) / self._weight(name), name)
+            rank = (tenant.virtual_time + sum(tenant.checked_out.values()) / self._weight(name), name)
             if best is not None and rank >= best:
                 continue
             first = next((waiter for waiter in tenant.waiters if waiter.key not in skip), None)
@@ -119,12 +123,12 @@ class FairQueue:
                 best, chosen = rank, first
         if chosen is None:
             return None
-        self._tenants[chosen.tenant].trying[chosen.key] = chosen.cost
+        self._tenants[chosen.tenant].checked_out[chosen.key] = chosen.cost
         self._remove(chosen)
         return chosen
 
     def discard(self, key: str) -> None:
-        """Forgets a waiter that ended by itself (deadline, cancel): nothing is charged."""
+        """Remove a cancelled or expired request, if it is queued, without charging its tenant."""
         waiter = self._by_key.get(key)
         if waiter is not None:
             self._remove(waiter)
@@ -139,10 +143,10 @@ class FairQueue:
             return
         tenant = self._tenants.get(waiter.tenant)
         if tenant is None:
-            virtual = max(self._idle.pop(waiter.tenant, 0.0), self._virtual)
-            tenant = self._tenants[waiter.tenant] = _Tenant(virtual)
+            virtual_time = max(self._idle.pop(waiter.tenant, 0.0), self._virtual_time)
+            tenant = self._tenants[waiter.tenant] = _Tenant(virtual_time)
         insort(tenant.waiters, waiter)
-        self._bounded += 1
+        self._non_streaming_count += 1
 
     def _remove(self, waiter: Waiter) -> None:
         del self._by_key[waiter.key]
@@ -151,14 +155,16 @@ class FairQueue:
             return
         tenant = self._tenants[waiter.tenant]
         tenant.waiters.remove(waiter)
-        self._bounded -= 1
-        self._leave_if_idle(waiter.tenant)
+        self._non_streaming_count -= 1
+        self._remove_tenant_if_idle(waiter.tenant)
 
-    def _leave_if_idle(self, name: str) -> None:
+    def _remove_tenant_if_idle(self, name: str) -> None:
         tenant = self._tenants[name]
-        if tenant.waiters or tenant.trying:
+        if tenant.waiters or tenant.checked_out:
             return
         del self._tenants[name]
-        self._idle = {other: virtual for other, virtual in self._idle.items() if virtual > self._virtual}
-        if tenant.virtual > self._virtual:
-            self._idle[name] = tenant.virtual
+        self._idle = {
+            other: virtual_time for other, virtual_time in self._idle.items() if virtual_time > self._virtual_time
+        }
+        if tenant.virtual_time > self._virtual_time:
+            self._idle[name] = tenant.virtual_time

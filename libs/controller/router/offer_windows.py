@@ -1,12 +1,9 @@
-"""How many offers one worker process may leave unanswered, and who waits until it answers. Pure.
+"""Flow control for offers: limits the unanswered offers per worker process.
 
-A worker answers offers one after another. What is offered beyond what it can answer within the timeout times out there,
-is cancelled there, and is offered elsewhere or again: work for nobody. So of one process only so many offers are
-unanswered at a time; whoever else would go there is held here, in fair order, for as long as an answer takes, and then
-*planned anew*: by then another worker may be the better one. The window that was opened for it is kept until it has
-been used or given up (`settled`), so that no window stands open beside somebody who waits for it.
-
-An offer that timed out occupies nothing any more: its worker may never answer.
+A worker answers offers one at a time, so an unlimited burst would time out and be offered again, wasting work on both
+sides. When a worker's window is full, further requests for it are held here in fair order. When a slot opens, it is
+reserved for the next held request. That request is planned again, because another worker may have become the better
+choice in the meantime.
 """
 
 from __future__ import annotations
@@ -18,84 +15,90 @@ from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
 
 
 class OfferWindows:
-    """Of one router. `bound`: unanswered offers a process; `held`: requests that may wait at one process."""
+    """Tracks one router's unanswered offers and the requests that wait to send one.
 
-    def __init__(self, bound: int, held: int, weights: dict[str, float]) -> None:
-        self._bound, self._held, self._weights = bound, held, weights
+    Args:
+        max_inflight: Maximum unanswered offers per worker process.
+        max_held: Maximum waiting requests per worker process.
+        weights: Fair-queue weights by tenant.
+    """
+
+    def __init__(self, max_inflight: int, max_held: int, weights: dict[str, float]) -> None:
+        self._max_inflight, self._max_held, self._weights = max_inflight, max_held, weights
         self._unanswered: Counter[Process] = Counter()
         self._queues: dict[Process, FairQueue] = {}
-        self._waits_at: dict[str, Process] = {}  # held requests
-        self._woken: dict[str, Process] = {}  # planned anew, each with a window kept for it there
-        self._kept: Counter[Process] = Counter()  # windows kept
+        self._held_for: dict[str, Process] = {}  # By request id.
+        self._reserved_for: dict[str, Process] = {}  # Slots reserved for requests that are being planned again.
+        self._reserved_count: Counter[Process] = Counter()
 
     def __len__(self) -> int:
-        """Requests that are held."""
-        return len(self._waits_at)
+        """Return the number of held requests."""
+        return len(self._held_for)
 
     def unanswered(self, process: Process) -> int:
-        """Offers it has not answered."""
+        """Return the number of offers that the process has not answered."""
         return self._unanswered[process]
 
-    def open(self, request_id: str, process: Process) -> bool:
-        """Whether the request may be offered there now: there is a window, kept for it or wanted by nobody else."""
-        if self._woken.get(request_id) == process:
+    def can_offer(self, request_id: str, process: Process) -> bool:
+        """Return whether a slot is reserved for the request, or is free with no other request waiting."""
+        if self._reserved_for.get(request_id) == process:
             return True
-        return process not in self._queues and self._used(process) < self._bound
+        return process not in self._queues and self._used(process) < self._max_inflight
 
     def sent(self, process: Process) -> None:
-        """An offer is on its way there."""
+        """Occupy a slot for an offer that was just sent."""
         self._unanswered[process] += 1
 
     def answered(self, process: Process) -> None:
-        """It was answered, timed out, or is wanted no more."""
+        """Free the slot of an offer that was answered, timed out or was cancelled."""
         self._unanswered[process] -= 1
         if self._unanswered[process] <= 0:
             del self._unanswered[process]
 
     def hold(self, waiter: Waiter, process: Process) -> Refusal | None:
-        """Holds a request until there is a window; says so if too many are held there already."""
+        """Queue a request until a slot opens and return None, or return the limit that it would exceed."""
         queue = self._queues.get(process)
         if queue is None:
-            queue = FairQueue(self._held, self._held, self._weights)
+            queue = FairQueue(self._max_held, self._max_held, self._weights)
         refusal = queue.add(waiter)
         if refusal is not None:
             return refusal
         self._queues[process] = queue
-        self._waits_at[waiter.key] = process
+        self._held_for[waiter.key] = process
         return None
 
-    def next(self) -> str | None:
-        """A held request for which there is a window now; the window is kept for it from here on."""
+    def wake_next(self) -> str | None:
+        """Reserve a free slot for the next held request and return its id, or None if no request can proceed."""
         for process, queue in self._queues.items():
-            if self._used(process) < self._bound:
+            if self._used(process) < self._max_inflight:
                 waiter = queue.take()
-                assert waiter is not None  # an empty queue is forgotten
-                self._left(waiter.key, process)
-                self._woken[waiter.key] = process
-                self._kept[process] += 1
+                assert waiter is not None  # Empty queues are deleted.
+                self._unhold(waiter.key, process)
+                self._reserved_for[waiter.key] = process
+                self._reserved_count[process] += 1
                 return waiter.key
         return None
 
-    def settled(self, request_id: str) -> None:
-        """It has been offered somewhere, waits for something else, or is over: the window kept for it is free."""
-        process = self._woken.pop(request_id, None)
+    def release_slot(self, request_id: str) -> None:
+        """Release the slot that `wake_next` reserved for the request, if any."""
+        process = self._reserved_for.pop(request_id, None)
         if process is not None:
-            self._kept[process] -= 1
-            if not self._kept[process]:
-                del self._kept[process]
+            self._reserved_count[process] -= 1
+            if not self._reserved_count[process]:
+                del self._reserved_count[process]
 
     def discard(self, request_id: str) -> None:
-        """It has ended."""
-        self.settled(request_id)
-        process = self._waits_at.get(request_id)
+        """Forget a request that has ended."""
+        self.release_slot(request_id)
+        process = self._held_for.get(request_id)
         if process is not None:
             self._queues[process].discard(request_id)
-            self._left(request_id, process)
+            self._unhold(request_id, process)
 
     def _used(self, process: Process) -> int:
-        return self._unanswered[process] + self._kept[process]
+        return self._unanswered[process] + self._reserved_count[process]
 
-    def _left(self, request_id: str, process: Process) -> None:
-        del self._waits_at[request_id]
+    def _unhold(self, request_id: str, process: Process) -> None:
+        del self._held_for[request_id]
         if not len(self._queues[process]):
             del self._queues[process]

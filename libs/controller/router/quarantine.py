@@ -1,9 +1,7 @@
-"""The query-of-death guard: a prompt that was outstanding at two crashes rests.
+"""Quarantines prompts that repeatedly crash workers ("queries of death"), so that retries cannot take down the
+fleet.
 
-A prompt is known by the hash of the *whole* of it (and the model's name), so that a shared system prompt bans nobody
-else. Only lost processes and silence count as crashes; each crash counts once per prompt, however many requests carried
-it. A crash before the worker had answered counts for less: several workers that die together take along requests that
-were just moved from one to the next. Memory is bounded: the prompt whose crash is longest ago is forgotten first.
+A prompt is identified by a hash of all its tokens, so other prompts that share its system prompt are unaffected.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from libs.controller.protocol import GenerationRequest
 
 
 def prompt_hash(request: GenerationRequest) -> str:
-    """Hex BLAKE3 over the model's name and the prompt (without what was generated), each field with its length."""
+    """Return the hex BLAKE3 hash of the model name and the prompt, excluding generated tokens."""
     model = request.model.encode()
     prompt = request.tokens[: request.output_start]
     hasher = blake3(len(model).to_bytes(4, "little") + model)
@@ -24,35 +22,41 @@ def prompt_hash(request: GenerationRequest) -> str:
     return hasher.hexdigest()
 
 
-class PromptGuard:
-    """Crashes by prompt. Times in ms on the caller's clock."""
+class PromptQuarantine:
+    """Counts worker crashes per prompt hash. Times are milliseconds on the caller's clock.
 
-    def __init__(self, crashes: int, rest_ms: float, remembered: int) -> None:
-        self._crashes = crashes
-        self._rest_ms = rest_ms
-        self._remembered = remembered
-        self._seen: dict[str, tuple[float, float]] = {}  # prompt -> (crashes, time of the last); oldest first
+    Args:
+        max_crashes: Crashes after which a prompt is quarantined.
+        duration_ms: Time after a prompt's last crash at which its quarantine and its count expire.
+        max_entries: Prompts to remember. The prompt with the oldest crash is forgotten first.
+    """
 
-    def crashed(self, prompt: str, now_ms: float, weight: float = 1.0) -> None:
-        """The prompt was outstanding at a worker that crashed now; `weight`: how many crashes this counts as."""
-        count, at_ms = self._seen.pop(prompt, (0.0, now_ms))
-        if now_ms - at_ms >= self._rest_ms:
+    def __init__(self, max_crashes: int, duration_ms: float, max_entries: int) -> None:
+        self._max_crashes = max_crashes
+        self._duration_ms = duration_ms
+        self._max_entries = max_entries
+        self._crashes: dict[str, tuple[float, float]] = {}  # Prompt hash -> (count, last crash time), oldest first.
+
+    def record_crash(self, prompt: str, now_ms: float, weight: float = 1.0) -> None:
+        """Record that a worker crashed while it had this prompt. The crash counts `weight` times."""
+        count, at_ms = self._crashes.pop(prompt, (0.0, now_ms))
+        if now_ms - at_ms >= self._duration_ms:
             count = 0.0
-        self._seen[prompt] = (count + weight, now_ms)
-        while len(self._seen) > self._remembered:
-            del self._seen[next(iter(self._seen))]
+        self._crashes[prompt] = (count + weight, now_ms)
+        while len(self._crashes) > self._max_entries:
+            del self._crashes[next(iter(self._crashes))]
 
-    def rests_ms(self, prompt: str, now_ms: float) -> float:
-        """How long the prompt still rests; 0 = it may run."""
-        entry = self._seen.get(prompt)
+    def remaining_ms(self, prompt: str, now_ms: float) -> float:
+        """Return the remaining quarantine time, or 0 if the prompt may run."""
+        entry = self._crashes.get(prompt)
         if entry is None:
             return 0.0
         count, at_ms = entry
-        left = at_ms + self._rest_ms - now_ms
-        if left <= 0:
-            del self._seen[prompt]
+        remaining = at_ms + self._duration_ms - now_ms
+        if remaining <= 0:
+            del self._crashes[prompt]
             return 0.0
-        return left if count >= self._crashes else 0.0
+        return remaining if count >= self._max_crashes else 0.0
 
     def __len__(self) -> int:
-        return len(self._seen)
+        return len(self._crashes)

@@ -1,0 +1,5 @@
+"""Serialization of the controller's messages.
+
+`convert` maps the dataclasses in `protocol` and `catalog_facts` to and from protobuf messages. `codec` wraps them in
+the envelopes that tunnels carry and validates received messages. `merging` combines queued token messages.
+"""

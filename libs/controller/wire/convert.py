@@ -1,30 +1,28 @@
-"""Field-by-field translation between frozen dataclasses and protobuf messages of the same shape.
+"""Converts the controller's frozen dataclasses to and from the protobuf messages that they mirror.
 
-The dataclasses mirror the protos: equal field names, nested values as nested messages, tuples as repeated fields,
-enums with equal numbers. So one translation, compiled once per class from its type hints (`wire_shapes`), serves all of
-them, and a field that exists on one side only fails at import.
+A dataclass and its message have the same field names, so one loop over the fields converts every type. A field that
+exists on only one side fails at import.
 
-Encoding is strict: each value must have exactly the type its field declares. Anything else (a timer, a handle, a
-tensor, a subclass that smuggles one in) is `LocalOnlyError` with the field's path; a number out of the proto's range
-is `EncodingError`. Decoding is lenient where versions may differ: an enum number this version does not know becomes
-member 0.
+Encoding is strict: each value must have exactly its declared type, which keeps process-local objects off the wire.
+Decoding tolerates enum numbers from newer versions.
 """
 
 from __future__ import annotations
 
 import typing
-from dataclasses import fields
-from typing import Any, TypeVar
+from dataclasses import is_dataclass
+from enum import IntEnum
+from functools import lru_cache
+from typing import Any, Literal, TypeVar
 
 from google.protobuf.message import Message
 
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
 from libs.controller import catalog_facts, protocol
-from libs.controller.errors import LocalOnlyError
-from libs.controller.wire.shapes import Form, Shape, UnfitError, part
+from libs.controller.errors import EncodingError, LocalOnlyError
 
 T = TypeVar("T")
-M = TypeVar("M", bound=Message)
+
 
 PROTOS: dict[type, type[Message]] = {
     protocol.Sampling: common_pb2.Sampling,
@@ -68,81 +66,117 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.Chunk: catalog_pb2.Chunk,
     catalog_facts.Node: catalog_pb2.ChunkEntry,
 }
-# Of a delivery the request's id stands beside the event, in the enclosing Delivery: see `wire`.
-_OUTSIDE = {
-    (kind, "request_id")
-    for kind in (
-        protocol.TokensDelivery,
-        protocol.CompletedDelivery,
-        protocol.ErrorDelivery,
-        protocol.CancelledDelivery,
-    )
-}
 
-# In every heartbeat, and seldom other than in the last one.
-_SHARED = {protocol.PrefillCost, protocol.DecodeCost, protocol.TierCost}
-
-# What protobuf raises for a number out of range or a text that is none, and our own.
-_REFUSALS = (UnfitError, ValueError, TypeError)
+_Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map"]
 
 
 def to_proto(value: object) -> Message:
-    """The message that mirrors `value`.
+    """Return the protobuf message that mirrors `value`.
 
     Raises:
-        LocalOnlyError: something in it is not a protocol value.
-        EncodingError: a number is out of its field's range.
+        LocalOnlyError: If `value` is not a protocol value, or one of its fields has the wrong type.
+        EncodingError: If a number or string does not fit its protobuf field.
     """
-    shape = _of(value)
-    try:
-        return shape.proto(**shape.tell(value))
-    except _REFUSALS as refusal:
-        raise shape.wrong(value, shape.kind.__name__) or refusal from refusal
-
-
-def enclosed(outer: type[M], field: str, value: object) -> M:
-    """The message of type `outer` whose `field` mirrors `value`. Raises like `to_proto`."""
-    shape = _of(value)
-    try:
-        message = outer(**{field: shape.tell(value)})
-    except _REFUSALS as refusal:
-        raise shape.wrong(value, shape.kind.__name__) or refusal from refusal
-    if not shape.parts:
-        getattr(message, field).SetInParent()  # a message without fields is one all the same
+    if type(value) not in PROTOS:
+        raise LocalOnlyError(type(value).__name__, value)
+    message = PROTOS[type(value)]()
+    fill_proto(message, value)
     return message
 
 
-def from_proto(kind: type[T], message: Message, **outside: Any) -> T:
-    """The value of class `kind` that mirrors `message`; `outside`: fields the message does not hold itself."""
-    value: T = _SHAPES[kind].read(message, **outside)
-    return value
+def fill_proto(message: Message, value: object) -> None:
+    """Copy `value` into an empty message, such as a field of an envelope. Raises like `to_proto`."""
+    _fill(message, value, type(value), type(value).__name__)
 
 
-def _of(value: object) -> Shape:
-    shape = _SHAPES.get(type(value))
-    if shape is None:
-        raise LocalOnlyError(type(value).__name__, value)
-    return shape
+def from_proto(kind: type[T], message: Message, **values: Any) -> T:
+    """Build the dataclass `kind` from `message`. `values` supplies the fields that are stored in an envelope."""
+    for name, layout, item_type in _FIELDS[kind]:
+        value = getattr(message, name)
+        if layout == "scalar":
+            values[name] = value
+        elif layout == "enum":
+            values[name] = _enum_member(item_type, value)
+        elif layout == "message":
+            values[name] = from_proto(item_type, value)
+        elif layout == "messages":
+            values[name] = tuple([from_proto(item_type, item) for item in value])
+        elif layout == "scalars":
+            values[name] = tuple(value)
+        else:
+            values[name] = tuple(sorted(value.items()))
+    return kind(**values)
 
 
-def _shape(kind: type) -> Shape:
-    shape = _SHAPES.get(kind)
-    if shape is not None:
-        return shape
+@lru_cache(maxsize=256)
+def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
+    try:
+        return kind(number)
+    except ValueError:
+        return protocol.StatusCode.INTERNAL if kind is protocol.StatusCode else kind(0)
+
+
+def _fill(message: Message, source: object, kind: type, path: str) -> None:
+    if type(source) is not kind:
+        raise LocalOnlyError(path, source)
+    message.SetInParent()  # Selects the oneof case even if the message has no fields.
+    for name, layout, item_type in _FIELDS[kind]:
+        value = getattr(source, name)
+        try:
+            if layout in ("scalar", "enum"):
+                if type(value) not in _ACCEPTED_TYPES.get(item_type, (item_type,)):
+                    raise LocalOnlyError(f"{path}.{name}", value)
+                if value:  # Zero values are already the protobuf default.
+                    setattr(message, name, value)
+            elif layout == "message":
+                _fill(getattr(message, name), value, item_type, f"{path}.{name}")
+            elif type(value) is not tuple:
+                raise LocalOnlyError(f"{path}.{name}", value)
+            elif value:
+                _fill_repeated(getattr(message, name), value, layout, item_type, f"{path}.{name}")
+        except EncodingError:
+            raise
+        except (ValueError, TypeError) as error:
+            raise EncodingError(f"{path}.{name}", f"does not fit its protobuf field: {error}") from error
+
+
+def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_type: type, path: str) -> None:
+    if layout == "messages":
+        for index, item in enumerate(items):
+            _fill(target.add(), item, item_type, f"{path}[{index}]")
+    elif layout == "scalars":
+        # Prompts can have 100,000 tokens, so avoid a Python-level loop unless a type is wrong.
+        if wrong_types := set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,))):
+            index = next(index for index, item in enumerate(items) if type(item) in wrong_types)
+            raise LocalOnlyError(f"{path}[{index}]", items[index])
+        target.extend(items)
+    else:
+        for index, pair in enumerate(items):
+            if type(pair) is not tuple or tuple(map(type, pair)) not in ((int, float), (int, int)):
+                raise LocalOnlyError(f"{path}[{index}]", pair)
+        target.update(items)
+
+
+def _describe_fields(kind: type) -> list[tuple[str, _Layout, Any]]:
+    """Return the name, layout and item type of each field, after checking that the proto has the same fields."""
     hints = typing.get_type_hints(kind)
-    names = [field.name for field in fields(kind) if (kind, field.name) not in _OUTSIDE]
-    there = {field.name for field in PROTOS[kind].DESCRIPTOR.fields}
-    if set(names) != there:
-        raise TypeError(f"{kind.__name__} and its proto differ in {sorted(set(names) ^ there)}")
-    parts = [part(name, hints[name]) for name in names]
-    for one in parts:
-        if one.form in (Form.NESTED, Form.NESTEDS):
-            _shape(one.kind)
-    outside = len(names) < len(fields(kind))
-    shape = _SHAPES[kind] = Shape(kind, PROTOS[kind], parts, _SHAPES, outside, kind in _SHARED)
-    return shape
+    if kind in typing.get_args(protocol.Delivery):
+        del hints["request_id"]  # Stored in the `Delivery` envelope.
+    if mismatched := set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name):
+        raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
+    return [(name, *_layout(hint)) for name, hint in hints.items()]
 
 
-_SHAPES: dict[type, Shape] = {}
-for _kind in PROTOS:
-    _shape(_kind)
+def _layout(hint: Any) -> tuple[_Layout, Any]:
+    if typing.get_origin(hint) is tuple:
+        item_type = typing.get_args(hint)[0]
+        if typing.get_origin(item_type) is tuple:
+            return "map", tuple  # Sorted (int, float) pairs, as in `logit_bias`.
+        return ("messages" if is_dataclass(item_type) else "scalars"), item_type
+    if is_dataclass(hint):
+        return "message", hint
+    return ("enum" if issubclass(hint, IntEnum) else "scalar"), hint
+
+
+_ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
+_FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}

@@ -1,7 +1,7 @@
-"""Waiting messages of one route become one, instead of growing: deltas on their way in, deliveries on their way out.
+"""Combines consecutive token messages of one request, so that the queue to a slow consumer stays short.
 
-Only neighbours are merged, and only where the second goes on exactly where the first ends; usage is cumulative, so the
-later one holds. Log probabilities come one per token or not at all: a mixture would lose its alignment.
+Two messages merge only if the second starts at the token index where the first ends, and both or neither have logprobs.
+Usage is cumulative, so the merged message takes it from the second.
 """
 
 from __future__ import annotations
@@ -15,46 +15,47 @@ from libs.controller.protocol import Delivery, TokensDelivery
 
 
 def merge_deltas(first: bytes, second: bytes) -> bytes | None:
-    """Two `TunnelMessage`s with neighbouring deltas of one assignment; None for anything else."""
+    """Merge two encoded `TunnelMessage`s. Return None unless they are consecutive deltas of one assignment."""
     try:
-        one, two = worker_pb2.TunnelMessage.FromString(first), worker_pb2.TunnelMessage.FromString(second)
+        merged, later = worker_pb2.TunnelMessage.FromString(first), worker_pb2.TunnelMessage.FromString(second)
     except DecodeError:
         return None
-    if one.WhichOneof("message") != "delta" or two.WhichOneof("message") != "delta":
+    if merged.WhichOneof("message") != "delta" or later.WhichOneof("message") != "delta":
         return None
-    return one.SerializeToString() if extend_delta(one.delta, two.delta) else None
+    return merged.SerializeToString() if extend_delta(merged.delta, later.delta) else None
 
 
 def extend_delta(into: worker_pb2.Delta, later: worker_pb2.Delta) -> bool:
-    """Appends the tokens of a later delta of the same assignment where it follows directly; whether it did."""
+    """Append `later` to `into` if it is the next delta of the same assignment, and return whether it was."""
     return (into.assignment, into.epoch) == (later.assignment, later.epoch) and _extend(into, later)
 
 
 def merge_deliveries(first: bytes, second: bytes) -> bytes | None:
-    """Two `AttachMessage`s with neighbouring tokens of one request; None for anything else."""
+    """Merge two encoded `AttachMessage`s. Return None unless they are consecutive tokens of one request."""
     try:
-        one, two = router_pb2.AttachMessage.FromString(first), router_pb2.AttachMessage.FromString(second)
+        merged, later = router_pb2.AttachMessage.FromString(first), router_pb2.AttachMessage.FromString(second)
     except DecodeError:
         return None
-    if one.WhichOneof("message") != "delivery" or two.WhichOneof("message") != "delivery":
+    if merged.WhichOneof("message") != "delivery" or later.WhichOneof("message") != "delivery":
         return None
-    left, right = one.delivery, two.delivery
+    left, right = merged.delivery, later.delivery
     if left.WhichOneof("event") != "tokens" or right.WhichOneof("event") != "tokens":
         return None
-    if left.request_id != right.request_id:
+    if left.request_id != right.request_id or not _extend(left.tokens, right.tokens):
         return None
-    return one.SerializeToString() if _extend(left.tokens, right.tokens) else None
+    left.tokens.started.extend(right.tokens.started)
+    return merged.SerializeToString()
 
 
 def merge_token_deliveries(first: Delivery, second: Delivery) -> TokensDelivery | None:
-    """As `merge_deliveries`, for values."""
+    """Merge two decoded deliveries of one request. Return None unless they are consecutive tokens."""
     if not (isinstance(first, TokensDelivery) and isinstance(second, TokensDelivery)):
         return None
-    follows = first.index + len(first.tokens) == second.index and bool(first.logprobs) == bool(second.logprobs)
-    if not follows:
+    consecutive = first.index + len(first.tokens) == second.index and bool(first.logprobs) == bool(second.logprobs)
+    if not consecutive:
         return None
     tokens, logprobs = first.tokens + second.tokens, first.logprobs + second.logprobs
-    return replace(second, index=first.index, tokens=tokens, logprobs=logprobs)
+    return replace(second, index=first.index, tokens=tokens, logprobs=logprobs, started=first.started + second.started)
 
 
 def _extend(

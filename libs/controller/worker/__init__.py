@@ -1,0 +1,4 @@
+"""The worker's state machine, which admits offers and takes each through restore, prefill and decode.
+
+`machine` has the theory, the transition table and `WorkerMachine`. `events` are its inputs and `effects` its outputs.
+"""

@@ -1,4 +1,6 @@
-"""What a worker machine asks of its shell: page pool, restore, runtime and tunnels. The shell obeys, in order."""
+"""Outputs of `WorkerMachine`: commands for the engine and messages for routers. The interpreter applies them in
+order.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,10 @@ from libs.controller.protocol import AssignmentId, Delta, GenerationRequest, Off
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Reserve atomically the offer's incremental demand; answer `ReservationMade` or `ReservationRefused`, always.
+    """Atomically reserve KV cache capacity for the offer's input and maximum output.
 
-    The pool protects the resident part of the prefix, plans eligible durable evictions and counts one page more for a
-    shared partial tail. `offer.candidate` says what the router believed to be resident.
+    The interpreter must answer with `ReservationMade` or `ReservationRefused`. The reservation also protects the cached
+    prefix from eviction. `offer.candidate` has the prefix that the router expects to be cached.
     """
 
     offer: Offer
@@ -20,7 +22,7 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Answer the offer on its tunnel."""
+    """Send the answer to an offer on the tunnel that delivered the offer."""
 
     tunnel: int
     reply: OfferReply
@@ -28,9 +30,9 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class StartRestore:
-    """Bring `offer.chain` behind `resident_tokens` into the reserved pages, off the device loop.
+    """Load the chunks of `offer.chain` that follow the first `resident_tokens` into the reserved capacity.
 
-    Answer `RestoreDone` or `RestoreFailed`, or, after `Stop`, `Quiesced`.
+    The interpreter must answer with `RestoreDone` or `RestoreFailed`, or with `Quiesced` after a `Stop`.
     """
 
     offer: Offer
@@ -39,9 +41,10 @@ class StartRestore:
 
 @dataclass(frozen=True, slots=True)
 class StartRun:
-    """Queue prefill of `request.tokens[cached_tokens:]` and then decode, one runtime job.
+    """Submit the request to the engine, which prefills `request.tokens[cached_tokens:]` and then decodes.
 
-    It answers `LaneGranted` (optional), `PrefillDone`, `TokensSampled`…, then `Finished` or `RunFailed`, then `Quiesced`.
+    The expected events are `LaneGranted` (optional), `PrefillDone`, any number of `TokensSampled`, `Finished` or
+    `RunFailed`, and finally `Quiesced`.
     """
 
     assignment: AssignmentId
@@ -51,14 +54,14 @@ class StartRun:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """End the running restore or run at its next boundary; answer `Quiesced`, always (also if it just ended)."""
+    """Stop the restore or run after its current step. The interpreter must always answer with `Quiesced`."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class EmitDelta:
-    """Send on the assignment's route."""
+    """Send generated tokens to the router."""
 
     tunnel: int
     delta: Delta
@@ -66,7 +69,7 @@ class EmitDelta:
 
 @dataclass(frozen=True, slots=True)
 class EmitResult:
-    """Send on the assignment's route, and close it."""
+    """Send the assignment's final message to the router and close its route."""
 
     tunnel: int
     result: Result
@@ -74,14 +77,14 @@ class EmitResult:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Give back what is reserved and unused; filled pages stay resident and evictable. Exactly once per reservation."""
+    """Release a reservation, exactly once. Computed pages stay in the prefix cache and become evictable."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """Draining and nothing under way. `cancelled`: how many assignments the end of the grace period cut."""
+    """The drain is complete. `cancelled` counts the assignments that outlasted the grace period."""
 
     cancelled: int
 

@@ -1,8 +1,7 @@
-"""What can happen to a worker's controller: the only input of `worker.WorkerMachine`, besides the time.
+"""Inputs of `WorkerMachine`.
 
-Offers, cancels and lost tunnels come from outside and may be late or repeated: fenced and counted. The others come from
-the worker's own page pool, restore and runtime; one that is impossible in the assignment's phase is a bug of ours and
-raises `errors.ControllerBugError`, unless the assignment is fenced or gone, when late local events are normal.
+Offers, cancels and lost tunnels come from the network and may be late or duplicated. The other events come from the
+worker's own engine and restore code, and must follow the transition table in `machine`.
 """
 
 from __future__ import annotations
@@ -25,9 +24,12 @@ NO_PAGES = Pages()
 
 @dataclass(frozen=True, slots=True)
 class OfferReceived:
-    """An offer arrived on `tunnel` (opaque number of the shell; direct calls have their own).
+    """A router's offer arrived.
 
-    `queue_ms`: the wait for a lane predicted now. `pages`: as they are now.
+    Attributes:
+        tunnel: The interpreter's id of the tunnel or direct call that delivered the offer.
+        queue_ms: The worker's current estimate of how long a new request would wait to be scheduled.
+        pages: The current page counts, which are reported in the reply.
     """
 
     offer: Offer
@@ -38,14 +40,14 @@ class OfferReceived:
 
 @dataclass(frozen=True, slots=True)
 class CancelReceived:
-    """A cancel arrived."""
+    """A router cancelled an assignment."""
 
     cancel: Cancel
 
 
 @dataclass(frozen=True, slots=True)
 class ReservationMade:
-    """The pool reserved the whole demand. `resident_tokens` of the prefix are in device pages already, protected."""
+    """`Reserve` succeeded. The first `resident_tokens` tokens are already cached on the device."""
 
     assignment: AssignmentId
     resident_tokens: int
@@ -55,7 +57,7 @@ class ReservationMade:
 
 @dataclass(frozen=True, slots=True)
 class ReservationRefused:
-    """The pool reserved nothing; `reason` is INSUFFICIENT_PAGES or PREFIX_GONE."""
+    """`Reserve` failed and reserved nothing. `reason` is INSUFFICIENT_PAGES or PREFIX_GONE."""
 
     assignment: AssignmentId
     reason: DeclineReason
@@ -66,14 +68,14 @@ class ReservationRefused:
 
 @dataclass(frozen=True, slots=True)
 class FetchStarted:
-    """A fetch slot was free: the restore runs (its wait ends here). Optional."""
+    """The restore stopped queueing and began to read. This event is optional and only affects timings."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreDone:
-    """The restore's last upload event completed. `cached_tokens` are now in device pages, resident ones included."""
+    """The restore finished. `cached_tokens` is the length of the whole prefix that is now on the device."""
 
     assignment: AssignmentId
     cached_tokens: int
@@ -82,7 +84,7 @@ class RestoreDone:
 
 @dataclass(frozen=True, slots=True)
 class RestoreFailed:
-    """The restore gave up (a chunk gone, corrupt or late). What it did bring counts; the rest will be prefilled."""
+    """A chunk was missing, corrupt or too slow. The tokens after `cached_tokens` will be prefilled."""
 
     assignment: AssignmentId
     cached_tokens: int
@@ -92,16 +94,20 @@ class RestoreFailed:
 
 @dataclass(frozen=True, slots=True)
 class LaneGranted:
-    """The run has a lane: its first prompt rows are submitted. Optional; `PrefillDone` implies it."""
+    """The request got a lane (a slot in the batch) and prefill began. This event is optional."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class PrefillDone:
-    """The whole input but the first drawn token is computed. `computed_tokens`: pending token included. `first_token_ms`:
-    how much of the time since the lane was granted counts as the first token's, where one step did both. `queued_ms`:
-    how much of it went to prompts that were there before, whose last rows shared a step with this one's first: a wait.
+    """The engine has processed the whole input.
+
+    Attributes:
+        computed_tokens: Input tokens that were computed rather than found in the cache. At least 1.
+        first_token_ms: The part of the time since `LaneGranted` to report as the first decode step, because the last
+            prefill step also samples the first token.
+        queued_ms: The part of that time to report as queueing, because the batch spent it on earlier prompts.
     """
 
     assignment: AssignmentId
@@ -112,7 +118,7 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class TokensSampled:
-    """The tokens one iteration drew for this assignment, in order."""
+    """One engine step generated these tokens."""
 
     assignment: AssignmentId
     tokens: tuple[int, ...]
@@ -121,7 +127,7 @@ class TokensSampled:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The run ended regularly; `Quiesced` follows."""
+    """Generation ended normally. `Quiesced` follows."""
 
     assignment: AssignmentId
     finish_reason: FinishReason
@@ -129,7 +135,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class RunFailed:
-    """The run could not go on; `Quiesced` follows."""
+    """The engine failed the request. `Quiesced` follows."""
 
     assignment: AssignmentId
     error: str
@@ -137,31 +143,31 @@ class RunFailed:
 
 @dataclass(frozen=True, slots=True)
 class Quiesced:
-    """No local operation touches the assignment's pages any more (iteration or current chunk is over)."""
+    """No kernel or copy uses the assignment's pages any more, so they can be released."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class TunnelLost:
-    """A tunnel broke: its assignments are cancelled at their next boundary."""
+    """A tunnel broke, which cancels its assignments."""
 
     tunnel: int
 
 
 @dataclass(frozen=True, slots=True)
 class DrainRequested:
-    """Stop admission; `Drained` comes when the last assignment is gone."""
+    """The worker must stop accepting offers. `Drained` is emitted when the last assignment has ended."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrainExpired:
-    """The grace period is over: what still runs is cancelled."""
+    """The drain's grace period ended, which cancels the remaining assignments."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restarted:
-    """The process is another one (simulator) or learned its epoch: everything before is void."""
+    """The worker has a new epoch, and all earlier assignments are void."""
 
     epoch: int
 
