@@ -1,4 +1,8 @@
-"""Feedback from the router machine to routing."""
+"""Effects of the router machine that update the routing state (`routing.fleet.Fleet`).
+
+Heartbeats lag behind offers. These reports let routing account for work that it has just assigned, and calibrate its
+predictions against measured latency.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from libs.controller.protocol import (
 
 @dataclass(frozen=True, slots=True)
 class LoadAssumed:
-    """An offer occupies its worker from now on: the load ledger adds the candidate's work."""
+    """An offer is being sent. Count its predicted work against the worker until a heartbeat includes it."""
 
     assignment: AssignmentId
     candidate: Candidate
@@ -22,23 +26,23 @@ class LoadAssumed:
 
 @dataclass(frozen=True, slots=True)
 class OfferAccepted:
-    """The worker took it: its next heartbeats contain it."""
+    """The worker accepted the offer, so its following heartbeats include the assignment."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class LoadReleased:
-    """The assignment no longer occupies its worker."""
+    """The attempt ended and no longer counts towards its worker's load."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptMeasured:
-    """An attempt completed: prediction against measurement, for the corrections. `rtt_ms`: how much later than its
-    worker measured it the first token was here (the offer's way, the answer's, both ends' delays): part of `timings`'
-    first token.
+    """An attempt completed. `candidate` has the prediction, and `usage` and `timings` the measurement.
+
+    `rtt_ms` is the router's time to first token minus the worker's. It is included in `timings.first_token_ms`.
     """
 
     candidate: Candidate

@@ -1,4 +1,4 @@
-"""What a router machine asks of its shell. The shell obeys, in order, and decides nothing."""
+"""Outputs of `RouterMachine`, and the decision records they carry. The interpreter applies them in order."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from libs.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, TieBreak
 
 
 class TimerKind(Enum):
-    """Which event a timer turns into."""
+    """Selects the event that the interpreter feeds when a timer fires."""
 
     OFFER = "offer"  # OfferTimedOut(AssignmentId(request_id, number))
     DEADLINE = "deadline"  # DeadlineReached(request_id, origin=number)
@@ -31,7 +31,7 @@ class TimerKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TimerId:
-    """Names a timer: OFFER's `number` is the attempt, DEADLINE's the origin, HOLD's the plan."""
+    """Identifies a timer. `number` is the attempt (OFFER), the origin (DEADLINE) or the plan id (HOLD)."""
 
     kind: TimerKind
     request_id: str
@@ -54,9 +54,11 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class AttemptRecord:
-    """One attempt in a decision: which candidate (index into `ranked`), how it ended, predicted and measured TTFT (ms).
+    """The outcome of one attempt in a `Decision`.
 
-    `measured_ttft_ms` is from the offer to the first delta as this router saw it; None if there was no delta.
+    Attributes:
+        choice: Index of the offered candidate in `Decision.ranked`.
+        measured_ttft_ms: Time from the offer to the first token at the router, or None if no token arrived.
     """
 
     attempt: int
@@ -72,31 +74,35 @@ class AttemptRecord:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """One plan and what came of it: the fact `segue decisions` reads. No tokens, no salt."""
+    """One routing plan and the attempts made from it, as shown by `segue decisions`. It contains no tokens."""
 
     request_id: str
     plan_id: int
     tenant: str
     model: str
     prompt_tokens: int
-    resumed_at: int  # generated tokens delivered before this plan
-    decided_ms: float  # the router's own clock
+    resumed_at: int  # Output tokens delivered before this plan.
+    decided_ms: float  # On the router's monotonic clock.
     ranked: tuple[RankedCandidate, ...]
     pruned: tuple[Pruned, ...]
     attempts: tuple[AttemptRecord, ...]
-    avoid: tuple[str, ...] = ()  # workers that were ranked behind all others
-    revision: int = 0  # of the catalog's facts it was made from; 0 = from memory
-    tiebreak: TieBreak = DEFAULT_TIEBREAK  # of near ties
-    held_ms: float = 0.0  # how long the request had been held for a prefix before
+    avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
+    revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
+    draw: Draw = BY_REQUEST
+    held_ms: float = 0.0  # Time spent waiting for another request's prefill.
 
 
 @dataclass(frozen=True, slots=True)
 class PlanRequested:
-    """Plan this attempt and answer with `Planned`, always. `request` is as the attempt would run it (resume included).
+    """Rank the workers for a request. The interpreter must always answer with `Planned`.
 
-    `fingerprint` pins the variant ("" = any of the name's); workers in `avoid` failed this request lately: rank them
-    behind all others. `fresh` = ask the catalog for what is not known; False for a waiter that was planned before.
-    `whole` = a partial plan led nowhere: none is wanted this time. `held`: it was held for a prefix.
+    Attributes:
+        request: The request as the next attempt would run it, including the tokens already delivered.
+        fingerprint: The required model variant, or empty for any variant of the model.
+        avoid: Workers to rank last because they recently failed this request.
+        fresh: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
+        whole: Rank all workers, because a partial plan (only workers with the prefix on their GPU) failed.
+        held: The prefix that the request waited for, if any.
     """
 
     request_id: str
@@ -119,7 +125,7 @@ class SendOffer:
 
 @dataclass(frozen=True, slots=True)
 class SendCancel:
-    """Send on the assignment's route, or on any tunnel to that process; drop it if there is none."""
+    """Send a cancel on the assignment's route or any tunnel to that process. Drop it if there is none."""
 
     worker: str
     cancel: Cancel
@@ -127,7 +133,7 @@ class SendCancel:
 
 @dataclass(frozen=True, slots=True)
 class CloseRoute:
-    """The assignment is over for this router: nothing more is wanted from its route."""
+    """Close the route (the stream within a tunnel) of an assignment that has ended."""
 
     worker: str
     assignment: AssignmentId
@@ -150,7 +156,7 @@ class CancelTimer:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Hand to the requester. Terminal deliveries (all but tokens) come exactly once per `Submitted`."""
+    """Send a delivery to the submitter. Each `Submitted` gets exactly one final delivery."""
 
     origin: int
     delivery: Delivery
@@ -158,7 +164,7 @@ class Deliver:
 
 @dataclass(frozen=True, slots=True)
 class RecordDecision:
-    """Append to the recorded facts."""
+    """Append a decision to the decision log."""
 
     decision: Decision
 

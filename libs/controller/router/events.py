@@ -1,8 +1,6 @@
-"""What can happen to a router: the only input of `router.RouterMachine`, besides the time.
+"""Inputs of `RouterMachine`. The interpreter creates them from messages, timers, plans and lost connections.
 
-The shell turns frames, timers, plans and lost connections into these. Events from outside (replies, deltas, results,
-losses) may be late, repeated or about things long over: the machine fences and counts them. Events the shell makes
-itself (`Planned`, timers) are fenced by the numbers they carry.
+Any event may be late or duplicated. Each carries the ids that the machine needs to detect this and ignore it.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from libs.controller.routing.plan import Plan
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """A request arrived. `origin` is an opaque number of the shell (its route), echoed in every `Deliver`."""
+    """A request arrived. `origin` is the interpreter's id for this submission and is echoed in each `Deliver`."""
 
     submission: Submission
     origin: int = 0
@@ -30,7 +28,7 @@ class Submitted:
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """The answer to `PlanRequested` with the same numbers."""
+    """The planner answered the `PlanRequested` effect with the same `request_id` and `plan_id`."""
 
     request_id: str
     plan_id: int
@@ -39,7 +37,7 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class ReplyReceived:
-    """An offer was answered."""
+    """A worker accepted or declined an offer."""
 
     worker: str
     reply: OfferReply
@@ -47,7 +45,7 @@ class ReplyReceived:
 
 @dataclass(frozen=True, slots=True)
 class DeltaReceived:
-    """Tokens arrived."""
+    """A worker sent generated tokens."""
 
     worker: str
     delta: Delta
@@ -55,7 +53,7 @@ class DeltaReceived:
 
 @dataclass(frozen=True, slots=True)
 class ResultReceived:
-    """An assignment ended, as its worker says."""
+    """A worker reported the end of an assignment."""
 
     worker: str
     result: Result
@@ -63,7 +61,7 @@ class ResultReceived:
 
 @dataclass(frozen=True, slots=True)
 class RouteDropped:
-    """The assignment's route ended without a result (its tunnel was lost or retired, or it was too slow): no loss."""
+    """The assignment's route (its stream within a tunnel) closed without a result. The worker may be healthy."""
 
     assignment: AssignmentId
     worker: str
@@ -73,14 +71,14 @@ class RouteDropped:
 
 @dataclass(frozen=True, slots=True)
 class OfferTimedOut:
-    """The timer of one offer fired."""
+    """A worker did not answer an offer in time."""
 
     assignment: AssignmentId
 
 
 @dataclass(frozen=True, slots=True)
 class HoldExpired:
-    """The timer of a request that is held for a prefix fired. `plan_id`: of the plan that held it."""
+    """A request reached the time limit that plan `plan_id` set on waiting for another request's prefill."""
 
     request_id: str
     plan_id: int
@@ -88,7 +86,7 @@ class HoldExpired:
 
 @dataclass(frozen=True, slots=True)
 class PrefixesReported:
-    """A worker process told news of prefixes that requests are held for: they are in its memory, or are not coming."""
+    """A heartbeat showed that awaited prefixes can now be fetched, or are no longer being computed."""
 
     worker: str
     epoch: int
@@ -97,7 +95,7 @@ class PrefixesReported:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The request's deadline timer fired. `origin` names the submission."""
+    """The deadline of the submission identified by `origin` passed."""
 
     request_id: str
     origin: int
@@ -105,7 +103,7 @@ class DeadlineReached:
 
 @dataclass(frozen=True, slots=True)
 class RequestCancelled:
-    """The requester gave up or its tunnel was lost. `origin` None = whoever submitted it (the Cancel call)."""
+    """The client cancelled or disconnected. An `origin` of None, from the Cancel RPC, matches any submission."""
 
     request_id: str
     origin: int | None = None
@@ -113,7 +111,7 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker has room for up to `slots` more assignments. Level-triggered: fed at every heartbeat that shows room."""
+    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room."""
 
     slots: int = 1
 

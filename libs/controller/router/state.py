@@ -1,10 +1,10 @@
-"""What a router machine remembers of one request. Mutable, owned by the machine alone."""
+"""The mutable state that `RouterMachine` keeps for each request, and the reports derived from it."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from enum import Enum
+from enum import StrEnum
 
 from libs.controller.protocol import (
     AssignmentId,
@@ -25,8 +25,8 @@ from libs.controller.routing.plan import HeldPrefix, Obstacle, Plan
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
 
 
-class Phase(Enum):
-    """Where a request is."""
+class Phase(StrEnum):
+    """The state of a request. `machine.TABLE` lists the transitions."""
 
     PLANNING = "planning"
     WAITING = "waiting"
@@ -36,19 +36,17 @@ class Phase(Enum):
     STREAMING = "streaming"
     DONE = "done"
 
-    __hash__ = object.__hash__  # a member is one object: by default its name is hashed anew each time
-
 
 @dataclass(slots=True)
 class Attempt:
-    """The active attempt."""
+    """One offer of a request to a worker, and the progress made on it."""
 
     assignment: AssignmentId
-    choice: int  # index into the plan's ranked candidates
+    choice: int  # Index into the plan's ranked candidates.
     candidate: Candidate
     offered_ms: float
-    delivered: int = 0  # tokens this attempt has delivered
-    first_delta_ms: float | None = None  # after the offer
+    delivered: int = 0  # Tokens delivered by this attempt.
+    first_delta_ms: float | None = None  # Time from the offer to the first token.
     usage: Usage = NO_USAGE
     timings: Timings = NO_TIMINGS
 
@@ -77,57 +75,57 @@ def _tier_used(planned: Tier, usage: Usage) -> Tier:
 
 @dataclass(slots=True)
 class RequestState:
-    """One live request."""
+    """The state of a request between its submission and its final delivery."""
 
-    request: GenerationRequest  # as submitted
-    origin: int
-    arrival: int
+    request: GenerationRequest  # As submitted; see `attempt_request`.
+    origin: int  # The interpreter's id of the submission.
+    arrival: int  # Sequence number for queue ordering.
     deadline_at_ms: float
-    prompt: str  # hash of the whole prompt
-    base: int  # generated tokens that were delivered elsewhere before; they end request.tokens
-    fingerprint: str = ""  # pinned from the first delta on; "" = any
+    prompt_hash: str
+    delivered_elsewhere: int  # Output tokens at the end of `request.tokens` that another router delivered.
+    fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
     phase: Phase = Phase.PLANNING
-    generated: list[int] = field(default_factory=list)  # delivered here, in all attempts
+    generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0
-    spent: int = 0  # attempts that failed since the last progress, capacity declines apart
-    losses: int = 0
-    blame: float = 0.0  # the losses, each by how much it speaks against this request
-    avoid: tuple[str, ...] = ()  # workers that failed this request lately
+    failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
+    worker_losses: int = 0
+    weighted_losses: float = 0.0  # Worker losses, with unanswered offers counted at a lower weight.
+    avoid: tuple[str, ...] = ()  # Workers that recently failed this request.
     active: Attempt | None = None
-    last: Attempt | None = None  # the newest attempt, also once it is over
+    last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
-    # the current plan
+    # The current plan.
     plan_id: int = 0
     plan: Plan = NO_PLAN
     planned_ms: float = 0.0
-    planned_at_index: int = 0  # generated tokens delivered when it was made
+    planned_at_index: int = 0  # Output tokens delivered when the plan was made.
     planned_avoid: tuple[str, ...] = ()
     ranked: tuple[RankedCandidate, ...] = ()
-    remaining: list[int] = field(default_factory=list)
+    remaining: list[int] = field(default_factory=list)  # Indices into `ranked` that are still to be tried.
     records: list[AttemptRecord] = field(default_factory=list)
-    starved: bool = False  # every attempt of this plan was declined for want of capacity
-    # the queue
+    out_of_capacity: bool = False  # Whether every attempt of this plan failed for lack of capacity.
+    # Waiting for capacity.
     obstacle: Obstacle | None = None
-    waiter: Waiter | None = None  # as it was lent, while a wake is being tried
-    passes: int = 0  # further waiters its slot may visit
-    # held for a prefix
-    held: HeldPrefix | None = None  # since it was held first; the patience as of then
-    held_at_ms: float = 0.0  # when that was
-    held_ms: float = 0.0  # how long it has been held in all, as of the last plan
-    # what the requester is told
-    usage_base: Usage | None = None  # of the first attempt that delivered
+    waiter: Waiter | None = None  # Set while the request is checked out of the fair queue.
+    wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
+    # Waiting for another request's prefill.
+    herd: Herd | None = None  # Its wait budget counts from `held_at_ms`.
+    held_at_ms: float = 0.0  # Start of the first hold.
+    held_ms: float = 0.0  # Total time held before the current plan.
+    # Reported to the client.
+    first_usage: Usage | None = None  # Usage of the first attempt that delivered tokens.
     workers: tuple[str, ...] = ()
-    first: Attempt | None = None  # the first attempt that delivered
+    first: Attempt | None = None  # The first attempt that delivered tokens.
 
     @property
     def admitted(self) -> bool:
-        """Whether it has been offered before, here or by a router that was lost: not queued behind newcomers."""
-        return self.attempt_number > 0 or self.base > 0
+        """Whether this or another router offered the request before, in which case it may bypass the queue."""
+        return self.attempt_number > 0 or self.delivered_elsewhere > 0
 
     @property
     def delivered(self) -> int:
-        """Generated tokens the requester has, from here and elsewhere: also the next index."""
-        return self.base + len(self.generated)
+        """The number of output tokens the client has, which is also the index of the next token."""
+        return self.delivered_elsewhere + len(self.generated)
 
     @property
     def budget(self) -> int:
@@ -135,14 +133,14 @@ class RequestState:
         return self.request.max_new_tokens - len(self.generated)
 
     def finished_early(self) -> FinishReason | None:
-        """The reason, if what is delivered already is the whole generation (the result alone was lost)."""
-        last = self.generated[-1] if self.generated else self.request.tokens[-1] if self.base else None
+        """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
+        last = self.generated[-1] if self.generated else self.request.tokens[-1] if self.delivered_elsewhere else None
         if last is not None and last in self.request.stop_token_ids:
             return FinishReason.STOP
         return FinishReason.LENGTH if self.budget <= 0 else None
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
-        """The request as an attempt that starts now runs it: delivered tokens added, budget reduced."""
+        """Build the request for a new attempt: delivered tokens are appended, and budget and deadline reduced."""
         return replace(
             self.request,
             tokens=self.request.tokens + tuple(self.generated),
@@ -151,23 +149,23 @@ class RequestState:
         )
 
     def usage(self) -> Usage:
-        """The request's usage: its cost from the first attempt that delivered, generated = delivered."""
+        """Return the client's usage. Cache hits are those of the first attempt that delivered tokens."""
         prompt = self.request.output_start
-        base = self.usage_base
-        if base is None:
+        first = self.first_usage
+        if first is None:
             return Usage(prompt_tokens=prompt, generated_tokens=self.delivered)
-        cached = min(base.cached_tokens, prompt)
+        cached = min(first.cached_tokens, prompt)
         return Usage(
             prompt_tokens=prompt,
             cached_tokens=cached,
-            restored_tokens=min(base.restored_tokens, cached),
+            restored_tokens=min(first.restored_tokens, cached),
             computed_tokens=prompt - cached,
             generated_tokens=self.delivered,
-            restored_by_tier=base.restored_by_tier,
+            restored_by_tier=first.restored_by_tier,
         )
 
     def served(self) -> Served:
-        """How it was served so far."""
+        """Summarize the workers and the cache tier that have served the request so far."""
         attempt = self.last
         if attempt is None:
             return Served()
@@ -178,13 +176,13 @@ class RequestState:
             workers=self.workers,
             epoch=attempt.candidate.epoch,
             attempts=self.attempt_number,
-            tier=planned if self.usage_base is None else _tier_used(planned, self.usage_base),
+            tier=planned if self.first_usage is None else _tier_used(planned, self.first_usage),
             timings=first.timings,
             predicted_ttft_ms=first.candidate.ttft_ms,
         )
 
     def decision(self) -> Decision:
-        """The current plan and what came of it so far."""
+        """Build the decision record of the current plan."""
         return Decision(
             request_id=self.request.request_id,
             plan_id=self.plan_id,
