@@ -1,1 +1,5 @@
-"""`segue sim`: the controller's machines under logical time."""
+"""`segue sim`: commands for the simulators in `libs.simulation`.
+
+`run`, `fuzz` and `trace` implement one command each, and `app` registers them. `files` loads and saves schedules,
+`outputs` validates output paths, and `plots` draws the results.
+"""

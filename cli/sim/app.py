@@ -1,18 +1,17 @@
-"""The commands of `segue sim`, one line each."""
+"""Registers the subcommands of `segue sim`."""
 
 from __future__ import annotations
 
 import typer
 
-from cli.sim import fuzzing, running, trace
+from cli.sim import fuzz, run, trace
 
 app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="The cluster's own decisions under logical time: named scenarios, random schedules full of faults, recorded "
-    "traces.",
+    help="Simulate a cluster without a GPU: run fault scenarios, fuzz the controller or replay recorded traffic.",
 )
 
-app.command("run")(running.run)
-app.command("fuzz")(fuzzing.fuzz)
+app.command("run")(run.run)
+app.command("fuzz")(fuzz.fuzz)
 app.command("trace")(trace.trace)

@@ -1,4 +1,4 @@
-"""Callbacks of the options that name an output: a bad path is refused (exit status 2) before a run is spent on it."""
+"""Typer callbacks that reject unusable output paths (`typer.BadParameter`) before a long simulation starts."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import typer
 
 
 def file(path: Path | None) -> Path | None:
-    """A file that can be written; it is not touched yet. Raises typer.BadParameter."""
+    """Check that `path` can be written as a file, without creating it."""
     if path is None:
         return None
     try:
         if not path.exists():
-            _takes_files(path.parent)
+            _require_writable_folder(path.parent)
         elif path.is_dir() or not os.access(path, os.W_OK):
             raise typer.BadParameter(f"{path} is a folder or read-only: name a file that can be written")
     except OSError as error:
@@ -23,19 +23,21 @@ def file(path: Path | None) -> Path | None:
 
 
 def picture(path: Path | None) -> Path | None:
-    """Likewise, and its ending names a format. Raises typer.BadParameter."""
+    """Check that `path` can be written and has the extension of a supported image format."""
     if path is not None and path.suffix.lower() not in (".png", ".svg", ".pdf"):
-        raise typer.BadParameter(f"{path}: a picture's name ends in .png, .svg or .pdf")
+        raise typer.BadParameter(f"{path}: unsupported image format; use .png, .svg or .pdf")
     return file(path)
 
 
 def folder(path: Path | None) -> Path | None:
-    """A folder that takes files, or can be made. Raises typer.BadParameter."""
+    """Check that `path` is a writable folder or can be created as one."""
     if path is not None:
-        _takes_files(next((one for one in (path, *path.parents) if os.path.lexists(one)), path))
+        _require_writable_folder(
+            next((ancestor for ancestor in (path, *path.parents) if os.path.lexists(ancestor)), path)
+        )
     return path
 
 
-def _takes_files(path: Path) -> None:
+def _require_writable_folder(path: Path) -> None:
     if not (os.access(path, os.W_OK | os.X_OK) and path.is_dir()):
-        raise typer.BadParameter(f"{path} is no folder that can be written to: make it, or name another")
+        raise typer.BadParameter(f"{path} is not a writable folder; create it or choose another path")

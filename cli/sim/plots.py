@@ -1,4 +1,4 @@
-"""Pictures: how times to first token are distributed, and each worker's work over time."""
+"""Plots of simulation results: TTFT distributions and worker timelines."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from libs.simulation.fuzz import Run
-from libs.simulation.runtime import Span
+from libs.simulation.fuzz.runner import SeedResult
+from libs.simulation.nodes.environment import Span
 from libs.simulation.traces.recorded import read, scaled
 from libs.simulation.traces.replay import Setting, loaded, run
 from libs.simulation.traces.suite import Wanted, calibrating
@@ -51,26 +51,26 @@ def draw(wanted: Wanted, path: Path) -> None:
 
 
 def draw_run(world: World, path: Path) -> None:
-    """Of one run, as a PNG: its times to first token; what each worker's lanes did when, and the faults."""
-    figure, axes = _figure([1.5] + [0.5 + 0.25 * node.spec.lanes for node in world.workers.values()])
-    _shares(axes[0], world.ingress.waits(), "")
+    """Plot one run: its TTFT distribution, and a timeline of each worker's batch slots with the faults marked."""
+    figure, axes = _figure([1.5] + [0.5 + 0.25 * node.spec.lanes for node in world.cluster.workers.values()])
+    _shares(axes[0], world.cluster.ingress.ttfts_ms(), "")
     axes[0].set_title(f"{world.schedule.name}: orange prefill, blue decode, red a fault", fontsize=9)
-    window = _eventful(world)
-    for (name, node), axis in zip(world.workers.items(), axes[1:], strict=True):
-        for lane, spans in enumerate(lanes(node.spans)):
-            prefill = [(one.began_ms, one.decodes_ms - one.began_ms) for one in spans]
-            decode = [(one.decodes_ms, one.ended_ms - one.decodes_ms) for one in spans]
+    window = _active_range(world)
+    for name, axis in zip(world.cluster.workers, axes[1:], strict=True):
+        for lane, spans in enumerate(lanes(world.env.spans[name])):
+            prefill = [(span.start_ms, span.decode_start_ms - span.start_ms) for span in spans]
+            decode = [(span.decode_start_ms, span.end_ms - span.decode_start_ms) for span in spans]
             axis.broken_barh(prefill, (lane, 0.8), facecolors=_PREFILL)
             axis.broken_barh(decode, (lane, 0.8), facecolors=_DECODE)
         for fault in world.schedule.faults:
-            # A fault that names no worker (a router's, the catalog's, a client's) may show on any of them.
-            named = {fault.who, fault.whom} & world.workers.keys()
-            if name in named or not named:
+            # A fault that targets no worker can affect any of them, so mark it on every timeline.
+            targets = {fault.target, fault.peer} & world.cluster.workers.keys()
+            if name in targets or not targets:
                 axis.axvline(fault.at_ms, color=_FAULT, linewidth=0.8, linestyle="--")
                 axis.text(
                     fault.at_ms,
                     0.97,
-                    f"{fault.do.value} {fault.who}",
+                    f"{fault.kind.value} {fault.target}",
                     transform=axis.get_xaxis_transform(),
                     rotation=90,
                     ha="right",
@@ -81,19 +81,19 @@ def draw_run(world: World, path: Path) -> None:
         axis.set_ylabel(name, fontsize=8)
         axis.set_yticks([])
         axis.set_xlim(*window)
-    axes[-1].set_xlabel("ms; each row a lane")
+    axes[-1].set_xlabel("time, ms (one row per batch slot)")
     _save(figure, path)
 
 
-def draw_fuzz(runs: Sequence[Run], path: Path) -> None:
-    """Of many schedules, as a PNG: all their times to first token, and how many events and faults each had."""
+def draw_fuzz(runs: Sequence[SeedResult], path: Path) -> None:
+    """Plot a fuzzing run: the TTFT distribution, and histograms of events and faults per schedule."""
     figure, axes = _figure([1.5, 1.0, 1.0])
-    _shares(axes[0], [wait for one in runs for wait in one.ttft_ms], "")
+    _shares(axes[0], [ttft for result in runs for ttft in result.ttft_ms], "")
     axes[0].set_xscale("log")
     axes[0].set_title(f"{len(runs)} schedules", fontsize=9)
     for axis, values, label in (
-        (axes[1], [one.events for one in runs], "events of a schedule"),
-        (axes[2], [one.faults for one in runs], "faults of a schedule"),
+        (axes[1], [result.events for result in runs], "events per schedule"),
+        (axes[2], [result.faults for result in runs], "faults per schedule"),
     ):
         axis.hist(values, bins=min(_BINS, 1 + max(values) - min(values)))
         axis.set_xlabel(label)
@@ -102,10 +102,10 @@ def draw_fuzz(runs: Sequence[Run], path: Path) -> None:
 
 
 def lanes(spans: Iterable[Span]) -> list[list[Span]]:
-    """Spans on as many rows as run beside each other, each row without overlap."""
+    """Arrange spans in the fewest rows in which they do not overlap."""
     rows: list[list[Span]] = []
-    for span in sorted(spans, key=lambda one: (one.began_ms, one.ended_ms)):
-        free = next((row for row in rows if row[-1].ended_ms <= span.began_ms), None)
+    for span in sorted(spans, key=lambda span: (span.start_ms, span.end_ms)):
+        free = next((row for row in rows if row[-1].end_ms <= span.start_ms), None)
         if free is None:
             rows.append([span])
         else:
@@ -113,17 +113,17 @@ def lanes(spans: Iterable[Span]) -> list[list[Span]]:
     return rows
 
 
-def _eventful(world: World) -> tuple[float, float]:
-    """From when to when something happens, ms: a run goes on long after that, to come to rest."""
-    times = [ask.at_ms for ask in world.schedule.asks] + [fault.at_ms for fault in world.schedule.faults]
-    times += [span.ended_ms for node in world.workers.values() for span in node.spans]
-    first, last = min(times, default=0.0), min(max(times, default=0.0), world.agenda.now)
+def _active_range(world: World) -> tuple[float, float]:
+    """Return the time range in ms to plot, which leaves out the idle period at the end of a run."""
+    times = [request.at_ms for request in world.schedule.requests] + [fault.at_ms for fault in world.schedule.faults]
+    times += [span.end_ms for spans in world.env.spans.values() for span in spans]
+    first, last = min(times, default=0.0), min(max(times, default=0.0), world.env.queue.now)
     margin = max(1.0, 0.03 * (last - first))
     return min(first, last) - margin, last + margin
 
 
 def _figure(heights: Sequence[float]) -> tuple[Any, Any]:
-    """A figure with one axis above the other, of these heights in proportion."""
+    """Create a figure with vertically stacked axes of the given relative heights."""
     import matplotlib as mpl
 
     mpl.use("Agg")
@@ -140,6 +140,7 @@ def _figure(heights: Sequence[float]) -> tuple[Any, Any]:
 
 
 def _shares(axis: Any, ttft_ms: Iterable[float], label: str) -> None:
+    """Draw the cumulative distribution of the times to first token."""
     ordered = sorted(ttft_ms)
     shares = [place / len(ordered) for place in range(len(ordered) + 1)] if ordered else []
     axis.step([*ordered[:1], *ordered], shares, where="post", label=label)

@@ -1,1 +1,14 @@
-"""The simulator: the controller's own machines under logical time. See README.md."""
+"""Deterministic simulators for the controller. They need no GPU, model, network or clock (see README.md).
+
+The fault simulator runs the production state machines, routing and page pool under injected faults. Each of its layers
+imports only the ones listed before it:
+
+- `core/`: logical time, schedules, the network and storage.
+- `checks/`: the invariants and the checkers that enforce them.
+- `nodes/`: the simulated ingress, routers and workers.
+- `faults/`: fault injection.
+- `world` runs one schedule, and `metrics` summarizes the run. `scenarios/` has hand-written schedules.
+- `fuzz/`: random schedules and shrinking of failures.
+
+`traces/` is a separate simulator that compares routing policies on recorded traffic.
+"""

@@ -88,7 +88,7 @@ class Decision:
     attempts: tuple[AttemptRecord, ...]
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
-    draw: Draw = BY_REQUEST
+    tiebreak: TieBreak = DEFAULT_TIEBREAK
     held_ms: float = 0.0  # Time spent waiting for another request's prefill.
 
 

@@ -183,11 +183,11 @@ class RouterMachine:
         self.knobs = knobs
         self.fence = fence if fence is not None else Fence()
         self._hash_prompt = hash_prompt
-        self._quarantine = PromptQuarantine(knobs.prompt_crashes, knobs.prompt_rest_ms, knobs.prompts_remembered)
-        self._queue = FairQueue(knobs.queue, knobs.queue_per_tenant, dict(knobs.tenant_weights))
+        self._quarantine = PromptQuarantine(knobs.prompt_crashes, knobs.prompt_quarantine_ms, knobs.prompts_remembered)
+        self._queue = FairQueue(knobs.max_queue_size, knobs.max_queue_size_per_tenant, dict(knobs.tenant_weights))
         self._holds = PrefixHolds()
         self._failed_leaders: list[Process] = []  # Processes that abandoned a shared prefill during this event.
-        self._windows = OfferWindows(knobs.offers_unanswered, knobs.queue, dict(knobs.tenant_weights))
+        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, dict(knobs.tenant_weights))
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         # Recently dropped routes as (time, request, loss weight); see `_remember_dropped_route`.
@@ -545,7 +545,7 @@ class RouterMachine:
     def _enforce_loss_limit(self, state: RequestState, event: WorkerUnavailable) -> None:
         """Fail a request that has moved to another worker, if this late crash report exhausts its loss limit."""
         live = self._requests.get(state.request.request_id) is state
-        too_many = live and state.active is not None and state.weighted_losses >= self.knobs.worker_losses
+        too_many = live and state.active is not None and state.weighted_losses >= self.knobs.max_worker_losses
         if too_many and self._begin_or_fence(state, Trigger.WORKER_LOST, event):
             self._end_attempt(state, Outcome.CANCELLED, f"worker {event.worker} {event.loss.value} before", cancel=True)
             self._offer_next(state)
@@ -602,13 +602,13 @@ class RouterMachine:
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
-        elif state.weighted_losses >= self.knobs.worker_losses:
+        elif state.weighted_losses >= self.knobs.max_worker_losses:
             self._fail(
                 state, StatusCode.INTERNAL, f"{state.worker_losses} workers were lost while running this request"
             )
         elif quarantine_ms > 0:
             self._fail(state, StatusCode.INTERNAL, _quarantine_message(quarantine_ms))
-        elif state.failed_attempts >= self.knobs.attempts:
+        elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
         else:
@@ -616,18 +616,18 @@ class RouterMachine:
             state.plan_id = self._last_plan_id
             state.phase = Phase.PLANNING
             request = state.attempt_request(self._now)
-            herd = state.herd
-            if herd is not None:
-                herd = replace(herd, patience_ms=max(0.0, state.held_at_ms + herd.patience_ms - self._now))
+            held = state.held
+            if held is not None:
+                held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
             effect = PlanRequested(request.request_id, state.plan_id, request, state.fingerprint, state.avoid, fresh)
-            self._effects.append(replace(effect, whole=whole, herd=herd))
+            self._effects.append(replace(effect, whole=whole, held=held))
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
         exhausted = not state.remaining
         must_fail = (
-            state.weighted_losses >= self.knobs.worker_losses
-            or state.failed_attempts >= self.knobs.attempts
+            state.weighted_losses >= self.knobs.max_worker_losses
+            or state.failed_attempts >= self.knobs.max_attempts
             or self._quarantine.remaining_ms(state.prompt_hash, self._now) > 0
         )
         if exhausted or must_fail:
@@ -670,21 +670,21 @@ class RouterMachine:
         if self._windows.hold(_waiter(state), process) is None:
             state.phase = Phase.HELD
             return
-        text = f"{self.knobs.queue} requests already wait for the chosen worker; try again later"
+        text = f"{self.knobs.max_queue_size} requests already wait for the chosen worker; try again later"
         self._record_decision(state)
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
 
     def _hold_for_prefix(self, state: RequestState, hold: Hold) -> bool:
         """Hold the request while other workers prefill its prefix. Return False if too many are held."""
-        if len(self._holds) >= self.knobs.queue:
+        if len(self._holds) >= self.knobs.max_queue_size:
             return False
         request_id = state.request.request_id
         self._windows.release_slot(request_id)
-        if state.herd is None:
-            state.herd = Herd(hold.prefix, hold.tokens, self._holds.seat(hold), hold.alone_ms)
+        if state.held is None:
+            state.held = HeldPrefix(hold.prefix, hold.tokens, self._holds.seat(hold), hold.alone_ms)
             state.held_at_ms = self._now
         else:
-            state.herd = replace(state.herd, prefix=hold.prefix, tokens=hold.tokens)
+            state.held = replace(state.held, prefix=hold.prefix, tokens=hold.tokens)
         self._holds.add(request_id, hold)
         state.phase = Phase.HELD
         self._effects.append(SetTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id), hold.wait_ms))
@@ -706,8 +706,8 @@ class RouterMachine:
     def _wake_held(self) -> None:
         """Plan the held requests whose awaited prefill was abandoned or whose worker has a free offer slot."""
         for process in self._failed_leaders:
-            for held in self._holds.led_by(process):
-                state = self._requests[held]
+            for held_id in self._holds.led_by(process):
+                state = self._requests[held_id]
                 if self._begin_transition(state, Trigger.PREFIX_UPDATED):
                     self._replan_held(state)
         while (request_id := self._windows.wake_next()) is not None:
@@ -801,7 +801,7 @@ class RouterMachine:
         if refusal is None:
             state.phase = Phase.WAITING
             return True
-        limit = self.knobs.queue if refusal is Refusal.QUEUE else self.knobs.queue_per_tenant
+        limit = self.knobs.max_queue_size if refusal is Refusal.QUEUE else self.knobs.max_queue_size_per_tenant
         scope = "requests" if refusal is Refusal.QUEUE else "requests of this tenant"
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, f"{limit} {scope} already wait for capacity; try again later")
         return False
@@ -931,9 +931,9 @@ def _loss_weight(state: RequestState) -> float:
 def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:
     """Build the calibration sample of a completed attempt. The round trip is added to the first token's time."""
     reported = result.timings
-    way_ms = max(0.0, attempt.first_delta_ms - reported.ttft_ms) if attempt.first_delta_ms is not None else 0.0
-    timings = replace(reported, first_token_ms=reported.first_token_ms + way_ms)
-    return AttemptMeasured(attempt.candidate, result.usage, timings, way_ms, attempt.assignment)
+    rtt_ms = max(0.0, attempt.first_delta_ms - reported.ttft_ms) if attempt.first_delta_ms is not None else 0.0
+    timings = replace(reported, first_token_ms=reported.first_token_ms + rtt_ms)
+    return AttemptMeasured(attempt.candidate, result.usage, timings, rtt_ms, attempt.assignment)
 
 
 def _validate(submission: Submission) -> str:

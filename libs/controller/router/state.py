@@ -109,7 +109,7 @@ class RequestState:
     waiter: Waiter | None = None  # Set while the request is checked out of the fair queue.
     wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
     # Waiting for another request's prefill.
-    herd: Herd | None = None  # Its wait budget counts from `held_at_ms`.
+    held: HeldPrefix | None = None  # Its wait budget counts from `held_at_ms`.
     held_at_ms: float = 0.0  # Start of the first hold.
     held_ms: float = 0.0  # Total time held before the current plan.
     # Reported to the client.

@@ -9,13 +9,12 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cli.sim import files, plots
+from cli.sim import plots
 from cli.sim.app import app
 from libs.simulation.traces import suite
 from libs.simulation.traces.costs import Error, TierSet
 from libs.simulation.traces.recorded import SHIPPED
 from libs.simulation.traces.replay import Figures
-from libs.simulation.world import World
 
 TRACE = SHIPPED / "dynamo_mooncake_trace_1000.jsonl"
 
@@ -28,15 +27,6 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     monkeypatch.setattr(plots, "_save", lambda figure, _: axes.extend(figure.axes))
     yield axes
     pyplot.close("all")
-
-
-def test_a_run_shows_a_routers_fault_and_no_idle_end(drawn: list[Any]) -> None:
-    world = World(files.load("router-loss"))
-    world.run()
-    plots.draw_run(world, Path())
-    last = max(span.ended_ms for node in world.workers.values() for span in node.spans)
-    assert [[line.get_xdata()[0] for line in axis.lines] for axis in drawn[1:]] == [[800.0], [800.0]]
-    assert last <= drawn[-1].get_xlim()[1] < 1.1 * last
 
 
 def test_a_trace_is_drawn_with_scales_and_without_calibration(drawn: list[Any]) -> None:

@@ -1,0 +1,52 @@
+"""The properties that must hold in every simulated run, whatever faults are injected."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Invariant(StrEnum):
+    """The name under which a violation is reported."""
+
+    TERMINATION = "termination"
+    """Every request gets exactly one final delivery by its deadline. Until then a plan, timer or attempt is pending."""
+
+    EXACT_TOKENS = "exact-tokens"
+    """The client receives the expected tokens once each and in order, and the reported usage matches them."""
+
+    FENCING = "fencing"
+    """Events about the active attempt take effect, other events do not, and abandoned attempts are cancelled."""
+
+    PAGE_ACCOUNTING = "page-accounting"
+    """Page states and reference counts are consistent, and no page stays reserved once the cluster is idle."""
+
+    PAGE_SAFETY = "page-safety"
+    """No page is released or reassigned while it is in use, and every page read holds the expected tokens."""
+
+    RESERVATION = "reservation"
+    """An accepted assignment never runs out of pages."""
+
+    DURABILITY = "durability"
+    """The catalog lists only chunks that were stored durably."""
+
+    HEARTBEAT_ORDER = "heartbeat-order"
+    """A router accepts a heartbeat exactly if it is the newest from the newest process, on that worker's tunnel."""
+
+    CRASH_LIMIT = "crash-limit"
+    """A request that crashes workers is retried only a bounded number of times."""
+
+    NO_EXCEPTION = "no-exception"
+    """Neither the code under test nor the simulator raises an unexpected exception."""
+
+    def violated(self, detail: str) -> ViolationError:
+        """Return the error to raise for a violation of this invariant."""
+        return ViolationError(self, detail)
+
+
+class ViolationError(AssertionError):
+    """An invariant does not hold. This ends the run."""
+
+    def __init__(self, invariant: Invariant, detail: str) -> None:
+        super().__init__(f"{invariant}: {detail}")
+        self.invariant = invariant
+        self.detail = detail

@@ -1,0 +1,112 @@
+"""A scripted interpreter for tests of the router machine."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from libs.controller.discovery import Loss, WorkerUnavailable
+from libs.controller.knobs import RouterKnobs
+from libs.controller.protocol import (
+    Candidate,
+    DeclineReason,
+    Delta,
+    FinishReason,
+    GenerationRequest,
+    Offer,
+    OfferReply,
+    RankedCandidate,
+    Result,
+    ResultStatus,
+    Submission,
+    Tier,
+    Timings,
+    TokensDelivery,
+    Usage,
+)
+from libs.controller.router import effects, events
+from libs.controller.router.machine import RouterMachine
+from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
+
+E = TypeVar("E")
+
+
+class Driver:
+    """Feeds events to a `RouterMachine` and logs its effects. Worker messages refer to the most recent offer."""
+
+    def __init__(self, knobs: RouterKnobs | None = None) -> None:
+        self.machine = RouterMachine(knobs or RouterKnobs())
+        self.now = 0.0
+        self.log: list[effects.RouterEffect] = []
+
+    def feed(self, event: events.RouterEvent) -> list[effects.RouterEffect]:
+        emitted = self.machine.handle(event, self.now)
+        self.log += emitted
+        return emitted
+
+    def last(self, kind: type[E]) -> E:
+        return next(effect for effect in reversed(self.log) if isinstance(effect, kind))
+
+    def all(self, kind: type[E]) -> list[E]:
+        return [effect for effect in self.log if isinstance(effect, kind)]
+
+    def submit(self, value: GenerationRequest, origin: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
+        self.feed(events.Submitted(Submission(value, delivered, fingerprint), origin))
+
+    def plan(self, *candidates: Candidate, obstacle: ObstacleKind | None = None, request_id: str = "") -> None:
+        """Answer the latest plan request, optionally the latest one for `request_id`."""
+        plan_request = next(
+            planned
+            for planned in reversed(self.all(effects.PlanRequested))
+            if not request_id or planned.request_id == request_id
+        )
+        ranked = tuple(RankedCandidate(candidate) for candidate in candidates)
+        plan_obstacle = Obstacle(obstacle, "obstacle detail") if obstacle else None
+        self.feed(events.Planned(plan_request.request_id, plan_request.plan_id, Plan(ranked, (), plan_obstacle)))
+
+    @property
+    def offer(self) -> Offer:
+        return self.last(effects.SendOffer).offer
+
+    def worker_of(self, offer: Offer) -> str:
+        return offer.candidate.worker
+
+    def reply(self, accepted: bool = True, reason: DeclineReason = DeclineReason.UNSPECIFIED) -> None:
+        offer = self.offer
+        self.feed(
+            events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, accepted, reason))
+        )
+
+    def delta(
+        self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
+    ) -> None:
+        offer = self.offer
+        start = len(offer.request.tokens) - offer.request.output_start if index is None else index
+        reported = usage or Usage(offer.request.output_start, 0, 0, offer.request.output_start, len(tokens))
+        value = Delta(offer.assignment, offer.epoch, start, tokens, (), reported, timings or Timings())
+        self.feed(events.DeltaReceived(offer.candidate.worker, value))
+
+    def result(self, generated: int, reason: FinishReason = FinishReason.LENGTH, **kwargs: object) -> None:
+        offer = self.offer
+        usage = Usage(offer.request.output_start, 0, 0, offer.request.output_start, generated)
+        value = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, reason, usage=usage, **kwargs)  # type: ignore[arg-type]
+        self.feed(events.ResultReceived(offer.candidate.worker, value))
+
+    def lose(self, loss: Loss = Loss.PROCESS) -> None:
+        """Report the worker of the most recent offer as unavailable."""
+        offer = self.offer
+        self.feed(WorkerUnavailable(offer.candidate.worker, offer.epoch, loss))
+
+    @property
+    def terminal(self) -> object:
+        """The only final delivery in the log."""
+        finals = [
+            effect.delivery for effect in self.all(effects.Deliver) if not isinstance(effect.delivery, TokensDelivery)
+        ]
+        assert len(finals) == 1
+        return finals[0]
+
+
+def candidate_on(
+    worker: str, tier: Tier = Tier.NONE, cached: int = 0, epoch: int = 1, fingerprint: str = "f"
+) -> Candidate:
+    return Candidate(worker, epoch, fingerprint, tier, cached, ttft_ms=10.0)

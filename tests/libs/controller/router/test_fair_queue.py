@@ -1,0 +1,139 @@
+"""Size limits, ordering and tenant shares of the fair queue."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
+
+
+def waiter(
+    key: str, tenant: str = "t", arrival: int = 0, priority: int = 0, cost: float = 1.0, **fields: bool
+) -> Waiter:
+    return Waiter(-priority, arrival, key, tenant, cost, **fields)
+
+
+def drain(queue: FairQueue) -> list[str]:
+    taken = []
+    while (entry := queue.take()) is not None:
+        taken.append(entry.key)
+    return taken
+
+
+def test_tenant_requests_are_ordered_by_priority_then_arrival() -> None:
+    queue = FairQueue(10, 10)
+    for key, arrival, priority in (("c", 3, 0), ("a", 1, 0), ("b", 2, 5)):
+        queue.add(waiter(key, arrival=arrival, priority=priority))
+    assert drain(queue) == ["b", "a", "c"]
+
+
+def test_tenants_share_tokens_by_weight() -> None:
+    queue = FairQueue(10_000, 10_000, {"gold": 2.0})
+    for number in range(600):
+        queue.add(waiter(f"gold{number}", "gold", number, cost=10))
+        queue.add(waiter(f"many{number}", "many", number, cost=10))
+        queue.add(waiter(f"big{number}", "big", number, cost=50))
+    served = Counter[str]()
+    for _ in range(400):
+        entry = queue.take()
+        assert entry is not None
+        served[entry.tenant] += int(entry.cost)
+    assert 1.8 <= served["gold"] / served["many"] <= 2.2
+    assert 0.85 <= served["big"] / served["many"] <= 1.15
+
+
+def test_flooding_tenant_does_not_delay_another() -> None:
+    queue = FairQueue(1_000, 1_000)
+    for number in range(500):
+        queue.add(waiter(f"f{number}", "flood", number))
+    for _ in range(100):
+        queue.take()
+    queue.add(waiter("late", "quiet", 10_000))
+    assert "late" in {queue.take().key for _ in range(2)}  # type: ignore[union-attr]
+
+
+def test_idle_tenant_earns_no_credit() -> None:
+    queue = FairQueue(1_000, 1_000)
+    queue.add(waiter("x", "idle"))
+    drain(queue)
+    for number in range(200):
+        queue.add(waiter(f"b{number}", "busy", number))
+    for _ in range(100):
+        queue.take()
+    for number in range(50):
+        queue.add(waiter(f"i{number}", "idle", number))
+    served = Counter(queue.take().tenant for _ in range(40))  # type: ignore[union-attr]
+    assert abs(served["idle"] - served["busy"]) <= 2
+
+
+@given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
+def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
+    reference, retried = (FairQueue(99, 99, {"x": 3.0}) for _ in range(2))
+    for number, (tenant, cost, tries, served) in enumerate(steps):
+        for queue in (reference, retried):
+            queue.add(waiter(str(number), tenant, number, cost=cost))
+        for entry in [retried.checkout(set()) for _ in range(tries)]:
+            if entry is not None:
+                retried.restore(entry)
+        if served:
+            assert retried.take() == reference.take()
+    assert drain(retried) == drain(reference)
+
+
+def test_size_limits_exempt_interrupted_streams() -> None:
+    queue = FairQueue(3, 2)
+    assert queue.add(waiter("a", "x")) is None
+    assert queue.add(waiter("b", "x")) is None
+    assert queue.add(waiter("c", "x")) is Refusal.TENANT
+    assert queue.add(waiter("d", "y")) is None
+    assert queue.add(waiter("e", "z")) is Refusal.QUEUE
+    assert queue.add(waiter("s", "x", streaming=True)) is None
+    first = queue.take()
+    assert first is not None and first.key == "s"
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["add", "take", "restore", "discard"]), st.sampled_from("xyz"), st.integers(0, 3)),
+        max_size=60,
+    )
+)
+def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, int]]) -> None:
+    queue = FairQueue(8, 4)
+    queued: dict[str, Waiter] = {}
+    checked_out: list[Waiter] = []
+    for number, (action, tenant, priority) in enumerate(steps):
+        if action == "add":
+            entry = waiter(str(number), tenant, number, priority, streaming=priority == 3)
+            bounded = [other for other in queued.values() if not other.streaming]
+            refused = not entry.streaming and (
+                len(bounded) >= 8 or sum(other.tenant == tenant for other in bounded) >= 4
+            )
+            assert (queue.add(entry) is not None) == refused
+            if not refused:
+                queued[entry.key] = entry
+        elif action == "take":
+            skip = {min(queued)} if queued and priority == 0 else set()
+            taken = queue.checkout(skip)
+            assert (taken is None) == (not set(queued) - skip)
+            if taken is not None:
+                assert taken.key not in skip
+                same_tenant = [
+                    other for other in queued.values() if other.tenant == taken.tenant and other.key not in skip
+                ]
+                if not taken.streaming:
+                    assert not any(other.streaming and other.key not in skip for other in queued.values())
+                    assert taken == min(other for other in same_tenant if not other.streaming)
+                checked_out.append(queued.pop(taken.key))
+        elif action == "restore" and checked_out:
+            restored = checked_out.pop()
+            queue.restore(restored)
+            queued[restored.key] = restored
+        elif action == "discard" and queued:
+            key = max(queued)
+            queue.discard(key)
+            del queued[key]
+        assert len(queue) == len(queued) and all(key in queue for key in queued)

@@ -1,0 +1,631 @@
+"""Retries, resumes, queueing and quarantine in the router machine. The fault simulator covers random interleavings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from libs.controller.discovery import Loss, WorkerUnavailable
+from libs.controller.errors import ControllerBugError
+from libs.controller.feedback import AttemptMeasured
+from libs.controller.fences import RouterFence
+from libs.controller.knobs import RouterKnobs
+from libs.controller.protocol import (
+    AssignmentId,
+    AttemptReport,
+    CancelledDelivery,
+    Candidate,
+    CompletedDelivery,
+    DeclineReason,
+    ErrorDelivery,
+    FinishReason,
+    GenerationRequest,
+    OfferReply,
+    RankedCandidate,
+    Result,
+    ResultStatus,
+    Served,
+    StatusCode,
+    Tier,
+    TierTokens,
+    Timings,
+    TokensDelivery,
+    Usage,
+)
+from libs.controller.router import effects, events
+from libs.controller.router.state import Phase
+from libs.controller.routing.plan import ObstacleKind, Plan
+from tests.libs.controller.builders import request
+from tests.libs.controller.router.driver import Driver, candidate_on
+
+
+def test_successful_request_emits_effects_in_order() -> None:
+    driver = Driver()
+    driver.submit(request("r", 4, 3))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    driver.delta(7, 8)
+    driver.delta(9, index=2)
+    timings = Timings(1, 2, 3, 4, 10)
+    driver.result(3, timings=timings)
+    kinds = [type(effect).__name__ for effect in driver.log]
+    assert kinds == [
+        "SetTimer", "PlanRequested", "LoadAssumed", "SetTimer", "SendOffer", "CancelTimer", "OfferAccepted", "Deliver",
+        "Deliver", "AttemptMeasured", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
+    ]  # fmt: skip
+    final = driver.terminal
+    assert isinstance(final, CompletedDelivery)
+    assert final.finish_reason is FinishReason.LENGTH
+    assert final.usage == Usage(4, 0, 0, 4, 3)
+    assert (final.served.worker, final.served.workers, final.served.attempts) == ("a", ("a",), 1)
+    assert final.served.timings == timings and final.served.predicted_ttft_ms == 10.0
+    decision = driver.last(effects.RecordDecision).decision
+    assert [record.outcome for record in decision.attempts] == [effects.Outcome.COMPLETED]
+    assert len(driver.machine) == 0
+
+
+def test_decline_skips_the_worker_unless_only_its_prefix_is_gone() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a", Tier.GPU, 4), candidate_on("a", Tier.SSD, 4), candidate_on("b"), candidate_on("a"))
+    driver.reply(False, DeclineReason.PREFIX_GONE)
+    assert (driver.offer.candidate.worker, driver.offer.candidate.tier) == ("a", Tier.SSD)
+    driver.reply(False, DeclineReason.QUEUE_FULL)
+    assert driver.offer.candidate.worker == "b"
+    driver.reply(False, DeclineReason.QUEUE_LONGER)
+    plan_request = driver.last(effects.PlanRequested)
+    assert plan_request.plan_id == 2 and plan_request.avoid == ("a", "b")  # The remaining candidate on "a" was skipped.
+    assert [a.decline for a in driver.last(effects.RecordDecision).decision.attempts] == [
+        DeclineReason.PREFIX_GONE,
+        DeclineReason.QUEUE_FULL,
+        DeclineReason.QUEUE_LONGER,
+    ]
+
+
+@pytest.mark.parametrize("reason", [DeclineReason.PREFIX_GONE, DeclineReason.INSUFFICIENT_PAGES])
+def test_failed_partial_plan_is_followed_by_a_full_plan_before_queueing(reason: DeclineReason) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    assert not driver.last(effects.PlanRequested).whole
+    driver.feed(events.Planned("r", 1, Plan((RankedCandidate(candidate_on("a", Tier.GPU, 4)),), partial=True)))
+    driver.reply(False, reason)
+    plan_request = driver.last(effects.PlanRequested)
+    assert (plan_request.plan_id, plan_request.fresh, plan_request.whole) == (2, True, True)
+    driver.plan(candidate_on("a"))
+    driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
+    assert driver.machine.phase("r") is Phase.WAITING
+
+
+@pytest.mark.parametrize("reason", sorted(set(DeclineReason) - {DeclineReason.UNSPECIFIED}))
+def test_last_decline_reason_decides_between_queueing_and_replanning(reason: DeclineReason) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"))
+    driver.reply(False, reason)
+    out_of_capacity = reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL, DeclineReason.DRAINING)
+    again = reason is DeclineReason.DUPLICATE  # Retried on the same worker with the next attempt number.
+    assert driver.machine.phase("r") is (
+        Phase.WAITING if out_of_capacity else Phase.OFFERED if again else Phase.PLANNING
+    )
+
+
+def test_timed_out_offer_is_cancelled_and_late_acceptance_is_ignored() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"), candidate_on("b"))
+    late = driver.offer
+    driver.feed(events.OfferTimedOut(late.assignment))
+    assert driver.last(effects.SendCancel).cancel.assignment == late.assignment
+    assert driver.offer.candidate.worker == "b" and driver.offer.assignment.attempt == 2
+    emitted = driver.feed(events.ReplyReceived("a", OfferReply(late.assignment, 1, True)))
+    assert [type(effect) for effect in emitted] == [effects.SendCancel]  # The worker must stop the abandoned attempt.
+    assert driver.machine.phase("r") is Phase.OFFERED
+    assert driver.feed(events.OfferTimedOut(late.assignment)) == []
+    assert driver.machine.fence.counts["OfferTimedOut", RouterFence.STALE_ATTEMPT] == 1
+
+
+def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
+    driver = Driver()
+    driver.submit(request("r", 4, 10, deadline_ms=1_000))
+    driver.plan(candidate_on("a", Tier.SSD, 2), candidate_on("b"))
+    driver.reply()
+    driver.delta(50, 51, 52, usage=Usage(4, 2, 2, 2, 3, (TierTokens(Tier.SSD, 2, 99),)))
+    driver.now = 400.0
+    driver.lose()
+    plan_request = driver.last(effects.PlanRequested)
+    assert plan_request.request.tokens == (1, 2, 3, 4, 50, 51, 52) and plan_request.request.output_start == 4
+    assert plan_request.request.max_new_tokens == 7 and plan_request.request.deadline_ms == 600
+    assert plan_request.fingerprint == "f"
+    driver.plan(candidate_on("b", Tier.GPU, 6))
+    driver.reply()
+    driver.delta(53, usage=Usage(4, 6, 0, 1, 1))
+    delivery = driver.last(effects.Deliver).delivery
+    assert isinstance(delivery, TokensDelivery) and delivery.index == 3
+    # Cache usage comes from the first attempt that delivered; generated tokens count across attempts.
+    assert delivery.usage == Usage(4, 2, 2, 2, 4, (TierTokens(Tier.SSD, 2, 99),))
+    driver.result(1)
+    final = driver.terminal
+    assert isinstance(final, CompletedDelivery) and final.served.workers == ("a", "b") and final.served.tier is Tier.SSD
+
+
+def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> None:
+    cold, restored = Usage(4, 0, 0, 4, 1), Usage(4, 4, 4, 2, 1, (TierTokens(Tier.OBJECT, 4, 99),))
+    driver = Driver()
+    driver.submit(request("r", 4, 3))
+    driver.plan(candidate_on("a"))
+    driver.now = 11.0
+    driver.delta(50, usage=cold, timings=Timings(prefill_ms=9))
+    driver.delta(51, index=1)
+    driver.lose()
+    driver.plan(Candidate("b", 1, "f", Tier.OBJECT, 4, ttft_ms=80.0))
+    driver.now += 75.0
+    driver.delta(52, usage=restored, timings=Timings(restore_ms=70))
+    driver.result(1)
+    assert [
+        effect.delivery.started for effect in driver.all(effects.Deliver) if isinstance(effect.delivery, TokensDelivery)
+    ] == [
+        (AttemptReport(1, "a", 1, 0, Tier.NONE, cold, Timings(prefill_ms=9), 10.0, 11.0),),
+        (),
+        (AttemptReport(2, "b", 1, 2, Tier.OBJECT, restored, Timings(restore_ms=70), 80.0, 75.0),),
+    ]
+    assert isinstance(driver.terminal, CompletedDelivery)
+    assert driver.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0)
+
+
+@pytest.mark.parametrize(
+    ("planned", "cached", "sources", "reported"),
+    [
+        pytest.param(Tier.OBJECT, 0, (), Tier.NONE, id="restore failed"),
+        pytest.param(Tier.OBJECT, 2, (), Tier.GPU, id="restore onto a resident prefix failed"),
+        pytest.param(Tier.OBJECT, 1, (Tier.RAM,), Tier.RAM, id="nearer copy"),
+        pytest.param(Tier.SSD, 2, (Tier.OBJECT, Tier.SSD), Tier.OBJECT, id="fallback"),
+        pytest.param(Tier.NONE, 2, (), Tier.GPU, id="unexpected hit"),
+        pytest.param(Tier.INFLIGHT, 2, (), Tier.INFLIGHT, id="shared prefill"),
+        pytest.param(Tier.INFLIGHT, 0, (), Tier.NONE, id="shared prefill cancelled"),
+    ],
+)
+def test_reported_tier_is_the_tier_actually_used(
+    planned: Tier, cached: int, sources: tuple[Tier, ...], reported: Tier
+) -> None:
+    driver = Driver()
+    driver.submit(request("r", 4, 1))
+    driver.plan(candidate_on("a", planned, 3))
+    driver.delta(
+        50, usage=Usage(4, cached, len(sources), 4 - cached, 1, tuple(TierTokens(tier, 1) for tier in sources))
+    )
+    delivery = driver.last(effects.Deliver).delivery
+    assert isinstance(delivery, TokensDelivery) and delivery.started[0].tier is reported
+    driver.result(1)
+    assert isinstance(driver.terminal, CompletedDelivery) and driver.terminal.served.tier is reported
+
+
+def test_request_completes_when_only_its_result_is_lost() -> None:
+    for tokens, stop, reason in (((5, 6), (), FinishReason.LENGTH), ((5,), (5,), FinishReason.STOP)):
+        driver = Driver()
+        driver.submit(request("r", 3, 2, stop_token_ids=stop))
+        driver.plan(candidate_on("a"))
+        driver.reply()
+        driver.delta(*tokens)
+        driver.lose()
+        final = driver.terminal
+        assert isinstance(final, CompletedDelivery) and final.finish_reason is reason
+        assert final.usage.generated_tokens == len(tokens) and final.served.worker == "a"
+
+
+def test_result_with_missing_tokens_triggers_a_resume() -> None:
+    driver = Driver()
+    driver.submit(request("r", 3, 4))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    driver.delta(5)
+    driver.delta(7, index=2)  # a gap: not delivered
+    driver.result(4)
+    assert driver.last(effects.PlanRequested).request.tokens == (1, 2, 3, 5)
+    assert driver.machine.fence.counts["DeltaReceived", RouterFence.DELTA_GAP] == 1
+
+
+@pytest.mark.parametrize("answered", [False, True])
+def test_result_without_tokens_completes_the_request(answered: bool) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"))
+    if answered:
+        driver.reply()
+    driver.result(0, FinishReason.STOP)
+    assert isinstance(driver.terminal, CompletedDelivery)
+
+
+def test_two_worker_crashes_fail_the_request_and_quarantine_its_prompt() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"))
+    driver.reply()
+    driver.lose()
+    assert driver.offer.candidate.worker == "b"
+    driver.reply()
+    driver.lose(Loss.SILENCE)
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INTERNAL and "r" in final.message
+    assert len(driver.all(effects.SendOffer)) == 2  # The third worker is spared.
+
+    def refused(value: GenerationRequest) -> bool:
+        driver.log.clear()
+        driver.submit(value)
+        return bool(driver.all(effects.Deliver))
+
+    assert refused(request("again"))
+    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.FAILED_PRECONDITION
+    assert not refused(request("longer", 6))  # A longer prompt with the same prefix is not quarantined.
+    driver.now += 600_000
+    assert not refused(request("later"))
+
+
+@pytest.mark.parametrize("cause", ["retired", "dropped", "failed", "declined"])
+def test_failures_other_than_crashes_do_not_quarantine(cause: str) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    for _ in range(4):
+        driver.plan(candidate_on("a"))
+        offer = driver.offer
+        if cause == "retired":
+            driver.lose(Loss.RETIRED)
+        elif cause == "dropped":
+            driver.feed(events.RouteDropped(offer.assignment, "a", 1))
+        elif cause == "failed":
+            driver.feed(events.ResultReceived("a", Result(offer.assignment, 1, ResultStatus.FAILED, error="x")))
+        else:
+            driver.reply(False, DeclineReason.WRONG_EPOCH)
+    driver.submit(request("other"), origin=2)
+    assert driver.machine.phase("other") is Phase.PLANNING
+
+
+def test_crash_counts_once_per_prompt() -> None:
+    driver = Driver()
+    for name, origin in (("x", 1), ("y", 2)):
+        driver.submit(request(name), origin=origin)
+        driver.plan(candidate_on("a"), request_id=name)
+    driver.lose()
+    driver.submit(request("z"), origin=3)
+    assert driver.machine.phase("z") is Phase.PLANNING
+
+
+def test_attempt_limit_resets_after_progress() -> None:
+    driver = Driver()
+    driver.submit(request("r", 3, 50))
+    for _ in range(5):
+        driver.plan(candidate_on("a"))
+        driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "gone"))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    driver.delta(9)
+    driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "gone"))
+    for _ in range(5):
+        assert driver.machine.phase("r") is Phase.PLANNING
+        driver.plan(candidate_on("a"))
+        driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "tunnel gone"))
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery) and final.code is StatusCode.UNAVAILABLE and "tunnel gone" in final.message
+    assert final.retry_after_ms > 0 and final.usage.generated_tokens == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"),
+    [
+        (ObstacleKind.UNKNOWN_MODEL, StatusCode.NOT_FOUND),
+        (ObstacleKind.TOO_LONG, StatusCode.INVALID_ARGUMENT),
+        (ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
+        (ObstacleKind.NO_WORKER, None),
+        (ObstacleKind.NO_CAPACITY, None),
+        (ObstacleKind.CATALOG_AWAY, None),
+    ],
+)
+def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind, code: StatusCode | None) -> None:
+    driver = Driver()
+    driver.submit(request("r", deadline_ms=50))
+    driver.plan(obstacle=kind)
+    if code is None:
+        assert driver.machine.waiting == 1
+        driver.feed(events.DeadlineReached("r", 1))
+        assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.DEADLINE_EXCEEDED
+        assert "obstacle detail" in driver.terminal.message
+    else:
+        assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is code
+
+
+def test_queue_has_total_and_per_tenant_limits() -> None:
+    driver = Driver(RouterKnobs(max_queue_size=3, max_queue_size_per_tenant=2))
+    for number, tenant in enumerate("aaabb"):
+        driver.submit(request(f"r{number}", tenant=tenant), origin=number)
+        driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
+        # Answer any plan requests of queued requests that the arrival woke.
+        while any(phase is Phase.PLANNING for phase in map(driver.machine.phase, [f"r{i}" for i in range(5)])):
+            driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    finals = [effect.delivery for effect in driver.all(effects.Deliver)]
+    assert [effect.request_id for effect in finals] == ["r2", "r4"]
+    assert all(isinstance(effect, ErrorDelivery) and effect.code is StatusCode.RESOURCE_EXHAUSTED for effect in finals)
+    assert all(isinstance(effect, ErrorDelivery) and effect.retry_after_ms for effect in finals)
+
+
+def enqueue(driver: Driver, *names: str, **kwargs: object) -> None:
+    for name in names:
+        driver.submit(request(name, **kwargs), origin=len(driver.log))  # type: ignore[arg-type]
+        driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=name)
+
+
+def test_unused_slot_passes_to_the_next_queued_request() -> None:
+    driver = Driver()
+    enqueue(driver, "low", "other")
+    driver.submit(request("high", priority=5), origin=99)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="high")
+    driver.log.clear()
+    driver.feed(events.CapacityFreed(1))
+    assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == ["high"]
+    assert not driver.last(effects.PlanRequested).fresh
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == [
+        "high",
+        "low",
+        "other",
+    ]  # Once per round.
+    assert driver.machine.waiting == 3
+    driver.feed(events.CapacityFreed(1))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    assert driver.machine.phase("high") is Phase.ACCEPTED and driver.machine.waiting == 2
+
+
+def test_new_request_does_not_overtake_queued_requests() -> None:
+    driver = Driver()
+    enqueue(driver, "first")
+    driver.submit(request("second"), origin=50)
+    driver.plan(candidate_on("a"), request_id="second")
+    assert driver.machine.phase("second") is Phase.WAITING
+    assert driver.last(effects.PlanRequested).request_id == "first"
+    driver.plan(candidate_on("a"), request_id="first")
+    assert driver.offer.request.request_id == "first"
+
+
+def test_interrupted_stream_goes_first_in_the_queue() -> None:
+    driver = Driver()
+    driver.submit(request("stream"))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    driver.delta(1)
+    enqueue(driver, "first", priority=9)
+    driver.lose()
+    driver.plan(obstacle=ObstacleKind.UNKNOWN_MODEL, request_id="stream")  # A started stream waits.
+    driver.log.clear()
+    driver.feed(events.CapacityFreed(1))
+    assert driver.last(effects.PlanRequested).request_id == "stream"
+
+
+def test_cancel_in_each_phase_ends_once_and_notifies_the_worker() -> None:
+    for steps in range(4):
+        driver = Driver()
+        driver.submit(request("r"))
+        if steps >= 1:
+            driver.plan(candidate_on("a"))
+        if steps >= 2:
+            driver.reply()
+        if steps >= 3:
+            driver.delta(3)
+        driver.feed(events.RequestCancelled("r", 1))
+        assert isinstance(driver.terminal, CancelledDelivery)
+        assert driver.terminal.usage.generated_tokens == (1 if steps == 3 else 0)
+        assert len(driver.all(effects.SendCancel)) == (1 if steps else 0)
+        assert driver.feed(events.RequestCancelled("r", 1)) == []
+        assert driver.feed(events.DeadlineReached("r", 1)) == []
+
+
+def test_cancelled_delivery_reports_how_the_request_was_served() -> None:
+    driver = Driver()
+    timings = Timings(1.0, 2.0, 3.0, 4.0, 10.0)
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a", Tier.SSD, epoch=7))
+    driver.delta(3, usage=Usage(4, 2, 2, 2, 1, (TierTokens(Tier.SSD, 2),)), timings=timings)
+    driver.delta(4, index=1)
+    driver.feed(events.RequestCancelled("r", 1))
+    final = driver.terminal
+    assert isinstance(final, CancelledDelivery) and final.usage.generated_tokens == 2
+    served = final.served
+    assert (served.worker, served.workers, served.epoch, served.attempts) == ("a", ("a",), 7, 1)
+    assert served.tier is Tier.SSD and served.timings == timings
+
+
+def test_final_delivery_names_the_last_attempt() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a", Tier.RAM), candidate_on("b"))
+    driver.delta(3, usage=Usage(4, 2, 2, 2, 1, (TierTokens(Tier.RAM, 2),)), timings=Timings(ttft_ms=5.0))
+    driver.lose()
+    driver.plan(candidate_on("b", epoch=4))
+    driver.feed(events.DeadlineReached("r", 1))
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery) and final.served.worker == "b" and final.served.epoch == 4
+    assert final.served.workers == ("a",) and final.served.attempts == 2 and final.served.tier is Tier.RAM
+    assert final.served.timings == Timings(ttft_ms=5.0)  # of the same attempt as the tier
+
+
+def test_request_without_attempts_has_an_empty_summary() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.feed(events.RequestCancelled("r", 1))
+    assert isinstance(driver.terminal, CancelledDelivery) and driver.terminal.served == Served()
+
+
+def test_token_deliveries_carry_the_fingerprint() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a", fingerprint="f7"))
+    driver.delta(3)
+    driver.delta(4, index=1)
+    deliveries = [
+        effect.delivery for effect in driver.all(effects.Deliver) if isinstance(effect.delivery, TokensDelivery)
+    ]
+    assert [delivery.fingerprint for delivery in deliveries] == ["f7", "f7"]
+
+
+def test_resubmission_continues_after_the_delivered_tokens() -> None:
+    driver = Driver()
+    value = GenerationRequest("r", "m", (1, 2, 3, 70, 71), 3, 4)
+    driver.submit(value, delivered=2, fingerprint="f2")
+    assert driver.last(effects.PlanRequested).fingerprint == "f2"
+    driver.plan(candidate_on("a", fingerprint="f2"))
+    driver.reply()
+    driver.delta(72)
+    delivery = driver.last(effects.Deliver).delivery
+    assert isinstance(delivery, TokensDelivery) and delivery.index == 2
+    assert (delivery.usage.prompt_tokens, delivery.usage.generated_tokens) == (3, 3)
+
+
+def test_fully_delivered_resubmission_completes_immediately() -> None:
+    driver = Driver()
+    driver.submit(GenerationRequest("r", "m", (1, 2, 3, 70), 3, 0), delivered=1)
+    assert isinstance(driver.terminal, CompletedDelivery) and driver.terminal.usage.generated_tokens == 1
+
+
+@pytest.mark.parametrize(
+    ("value", "delivered"),
+    [
+        (GenerationRequest("", "m", (1,), 1, 1), 0),
+        (GenerationRequest("r", "m", (), 0, 1), 0),
+        (GenerationRequest("r", "m", (1, 2), 3, 1), 0),
+        (GenerationRequest("r", "m", (1, 2), 1, 1), 0),
+        (GenerationRequest("r", "m", (1, 2), 2, 1), 1),
+        (GenerationRequest("r", "m", (1, 2), 2, 0), 0),
+    ],
+)
+def test_invalid_submission_is_rejected(value: GenerationRequest, delivered: int) -> None:
+    driver = Driver()
+    driver.submit(value, delivered=delivered)
+    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.INVALID_ARGUMENT
+    assert len(driver.machine) == 0
+
+
+def test_duplicate_submission_is_rejected_without_affecting_the_first() -> None:
+    driver = Driver()
+    driver.submit(request("r"), origin=1)
+    driver.submit(request("r"), origin=2)
+    final = driver.all(effects.Deliver)
+    assert [effect.origin for effect in final] == [2]
+    assert isinstance(final[0].delivery, ErrorDelivery) and final[0].delivery.code is StatusCode.ALREADY_EXISTS
+    assert driver.feed(events.RequestCancelled("r", 2)) == []
+    assert driver.machine.phase("r") is Phase.PLANNING
+
+
+def test_plan_without_candidates_or_obstacle_raises() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    with pytest.raises(ControllerBugError):
+        driver.plan()
+
+
+def test_loss_of_another_epoch_is_ignored() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a", epoch=5))
+    assert driver.feed(WorkerUnavailable("a", 4, Loss.PROCESS)) == []
+    assert driver.machine.phase("r") is Phase.OFFERED
+
+
+def test_tenant_salt_is_not_in_any_repr() -> None:
+    driver = Driver()
+    driver.submit(request("r", tenant_salt="5a17" * 16))
+    driver.plan(candidate_on("a"))
+    driver.lose()
+    shown = [repr(effect) for effect in driver.log]
+    assert not any("5a17" in text for text in shown)
+    assert AssignmentId("r", 1) < AssignmentId("r", 2)
+
+
+def test_request_survives_workers_that_crash_together() -> None:
+    """The second worker is lost before it answers the offer, which counts as only half a loss."""
+    driver = Driver()
+    driver.submit(request("r", 3, 50))
+    driver.plan(candidate_on("a"), candidate_on("b"))
+    driver.reply()
+    driver.delta(7)
+    driver.lose()
+    driver.plan(candidate_on("b"))
+    driver.lose()
+    assert driver.machine.phase("r") is Phase.PLANNING
+    driver.plan(candidate_on("a", epoch=2))
+    driver.reply()
+    driver.delta(8)
+    driver.lose()
+    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.INTERNAL
+
+
+def test_request_whose_offer_crashes_workers_is_quarantined() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    for name in "abcd":
+        driver.plan(candidate_on(name))
+        driver.lose()
+    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.INTERNAL
+    driver.log.clear()
+    driver.submit(request("again"))
+    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.FAILED_PRECONDITION
+
+
+def test_offer_carries_the_uncalibrated_queue_time() -> None:
+    """Given the calibrated value, a worker that overestimates its queue would decline every offer."""
+    driver = Driver()
+    driver.submit(request("r"))
+    plan_request = driver.last(effects.PlanRequested)
+    corrected = replace(candidate_on("a"), queue_ms=500.0)
+    driver.feed(
+        events.Planned(plan_request.request_id, plan_request.plan_id, Plan((RankedCandidate(corrected, (), 1_000.0),)))
+    )
+    assert driver.offer.candidate == replace(corrected, queue_ms=1_000.0)
+    driver.reply()
+    driver.delta(1, 2, 3, 4, index=0)
+    driver.result(4)
+    assert driver.last(AttemptMeasured).candidate == corrected, "calibration needs the calibrated prediction"
+    assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == corrected
+
+
+def test_route_dropped_just_before_a_crash_counts_as_a_loss() -> None:
+    """A process with several tunnels loses them one by one: the first only drops routes."""
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"))
+    driver.reply()
+    driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "tunnel lost"))
+    driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "tunnel lost"))  # A stale repeat.
+    driver.feed(WorkerUnavailable("a", 1, Loss.PROCESS))
+    assert driver.worker_of(driver.offer) == "b"
+    driver.reply()
+    driver.feed(events.RouteDropped(driver.offer.assignment, "b", 1, "tunnel lost"))
+    third = driver.offer
+    assert third.candidate.worker == "c"
+    emitted = driver.feed(WorkerUnavailable("b", 1, Loss.PROCESS))
+    assert any(
+        isinstance(effect, effects.SendCancel) and effect.cancel.assignment == third.assignment for effect in emitted
+    )
+    delivery = driver.last(effects.Deliver).delivery
+    assert isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.INTERNAL
+
+
+def test_route_dropped_long_before_a_crash_or_at_retirement_is_no_loss() -> None:
+    for loss, later_ms in ((Loss.PROCESS, 60_000.0), (Loss.RETIRED, 1.0)):
+        driver = Driver()
+        driver.submit(request("r", deadline_ms=600_000))
+        driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"), candidate_on("d"))
+        for worker in ("a", "b", "c"):
+            driver.reply()
+            driver.feed(events.RouteDropped(driver.offer.assignment, worker, 1, "tunnel lost"))
+            driver.now += later_ms
+            driver.feed(WorkerUnavailable(worker, 1, loss))
+        assert driver.worker_of(driver.offer) == "d"
+
+
+def test_duplicate_attempt_number_is_retried_with_the_next() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"), candidate_on("b"))
+    driver.reply(False, DeclineReason.DUPLICATE)
+    assert (driver.worker_of(driver.offer), driver.offer.assignment.attempt) == ("a", 2)

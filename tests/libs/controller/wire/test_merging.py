@@ -1,0 +1,19 @@
+"""Merging of consecutive token deliveries."""
+
+from __future__ import annotations
+
+from libs.controller.protocol import AttemptReport, Tier, Timings, TokensDelivery, Usage
+from libs.controller.wire.codec import AttachCodec
+from libs.controller.wire.merging import merge_deliveries, merge_token_deliveries
+
+
+def test_merging_across_a_resume_keeps_the_reports_of_both_attempts() -> None:
+    reports = tuple(AttemptReport(n + 1, f"w{n}", 1, n, Tier.NONE, Usage(), Timings(), 1.0, 2.0) for n in range(2))
+    first = TokensDelivery("r", 0, (7,), usage=Usage(generated_tokens=1), started=reports[:1])
+    second = TokensDelivery("r", 1, (8,), usage=Usage(generated_tokens=2), started=reports[1:])
+    expected = TokensDelivery("r", 0, (7, 8), usage=second.usage, started=reports)
+    codec = AttachCodec()
+
+    assert merge_token_deliveries(first, second) == expected
+    assert merge_deliveries(codec.encode(first), codec.encode(second)) == codec.encode(expected)
+    assert merge_token_deliveries(second, first) is None

@@ -1,0 +1,37 @@
+"""Random fault schedules violate no invariant. With `--soak`, 20,000 of them also reach every coverage target."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from cli.sim.files import load
+from libs.simulation.fuzz.generate import generate
+from libs.simulation.world import World
+from tests.support.paths import REPO_ROOT
+
+
+def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
+    for schedule in (load("router-loss-full-queue"), *map(generate, range(25))):
+        world = World(schedule)
+        assert world.run() is None, schedule.name
+        assert all(call.outcome for call in world.cluster.ingress.calls.values())
+        assert not any(router.machine._queue._tenants for router in world.cluster.routers.values())
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_random_schedules_violate_no_invariant(soak: bool) -> None:
+    seeds = 20_000 if soak else 300
+    # The command forks a process per core, which is unsafe in a test process that has gRPC threads.
+    command = [sys.executable, "-m", "cli", "sim", "fuzz", "--json", "--start", "100000", "--seeds", str(seeds)]
+    result = subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    summary = json.loads(result.stdout)
+    assert (summary["seeds"], summary["failures"]) == (seeds, [])
+    assert summary["events_median"] >= 300 and summary["faults_median"] >= 3
+    if soak:
+        assert summary["missing"] == []

@@ -1,0 +1,41 @@
+"""The built-in scenarios, and the evaluation of their expectations."""
+
+from __future__ import annotations
+
+import pytest
+
+from cli.sim.files import load, scenarios
+from libs.simulation.core.schedule import Expectation, RequestSpec, Schedule, Settings, WorkerSpec
+from libs.simulation.metrics import collect_metrics, unmet_expectations
+from libs.simulation.world import World
+
+
+@pytest.mark.parametrize("name", scenarios())
+def test_scenario_meets_its_expectations(name: str) -> None:
+    schedule = load(name)
+    assert schedule.name == name and schedule.note and schedule.expect
+    world = World(schedule)
+    assert world.run() is None
+    assert unmet_expectations(schedule.expect, collect_metrics(world, None)) == []
+
+
+def test_only_known_counters_default_to_zero() -> None:
+    request = RequestSpec("a", at_ms=500.0, prefix="chat", prefix_tokens=16, deadline_ms=1.0)
+    world = World(Schedule("x", Settings((WorkerSpec("w0"),)), (request,)))
+    metrics = collect_metrics(world, world.run())
+    for name in ("request.a.tokens", "decline/DUPLICATE", "fault/crash", "restored.SSD", "computed.chat"):
+        assert not unmet_expectations([Expectation(name, at_most=0)], metrics), name
+    for name in (
+        "request.a.tokenz",
+        "request.a.ttft_ms",
+        "ttft.max_ms",
+        "decline/DUPE",
+        "restored.SDD",
+        "computed.cat",
+    ):
+        assert unmet_expectations([Expectation(name, at_most=0)], metrics), name
+
+
+def test_each_kind_of_bound_is_enforced() -> None:
+    expectations = [Expectation("n", at_least=3), Expectation("n", at_most=1), Expectation("text", equals="b")]
+    assert len(unmet_expectations(expectations, {"n": 2, "text": "a"})) == 3
