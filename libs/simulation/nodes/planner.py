@@ -42,7 +42,7 @@ class Planner:
         self.env, self.fleet = env, fleet
         self.facts = FactCache(_FACT_KNOBS)
         self.defects: list[PlanDefect] = []
-        self._model = workload.model(max(spec.claims_context or spec.context for spec in env.settings.workers))
+        self._model = workload.model(max(spec.advertised_context or spec.context for spec in env.settings.workers))
         self._model_resolved = False
 
     def latency_ms(self, effect: PlanRequested) -> float:

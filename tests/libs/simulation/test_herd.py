@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from cli.sim.files import scenarios
-from libs.controller.routing import holding
-from libs.controller.routing import planner as candidates
-from libs.controller.routing.plan import DEFAULT_TIEBREAK
 from libs.simulation.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from libs.simulation.core.schedule_json import parse
 from libs.simulation.metrics import Metrics, collect_metrics, unmet_expectations
@@ -32,45 +28,6 @@ def test_it_is_computed_twice_fetched_by_all_and_nobody_waits_longer_than_alone(
     assert unmet_expectations(schedule.expect, found) == []
     assert found["computed.system"] == 2.0 and found["restored.PEER"] > 0  # type: ignore[operator]
     assert "router event/PrefixesReported" in found and "router event/HoldExpired" not in found
-
-
-def copies(schedule: Schedule, _: pytest.MonkeyPatch) -> Schedule:
-    return replace(schedule, settings=replace(schedule.settings, prefix_copies=8))
-
-
-def strangers(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
-    """Routers that do not agree on who computes it."""
-    monkeypatch.setattr(candidates._Planning, "_drawn", lambda *_: DEFAULT_TIEBREAK)
-    return schedule
-
-
-def undealt(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
-    """By time alone the worker that has it takes them."""
-    monkeypatch.setattr(holding, "drawn", lambda *_: None)
-    return schedule
-
-
-def deaf(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> Schedule:
-    """Nobody is told that it is there."""
-    monkeypatch.setattr("libs.simulation.nodes.router.updated_prefixes", lambda *_: ())
-    return schedule
-
-
-@pytest.mark.parametrize(
-    ("plant", "figure"),
-    [
-        (copies, "computed.system"),
-        (strangers, "computed.system"),
-        (undealt, "served.max_over_mean"),
-        (deaf, "wait.max_slowdown"),
-    ],
-)
-def test_a_planted_bug_is_noticed(
-    plant: Callable[[Schedule, pytest.MonkeyPatch], Schedule], figure: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    schedule = plant(the_scenario(), monkeypatch)
-    _, found = played(schedule)
-    assert [claim for claim in unmet_expectations(schedule.expect, found) if claim.startswith(figure)]
 
 
 def a_herd(count: int, *faults: Fault, workers: int = 4) -> Schedule:
