@@ -145,6 +145,12 @@ class WorkerSettings(ServiceSettings):
         (), description="Fault injection: a prompt that contains this token sequence kills the process"
     )
 
+    @field_validator("page_size", mode="before")
+    @classmethod
+    def _parse_page_size(cls, value: object) -> object:
+        """Flags and variables arrive as text, which pydantic does not convert for a Literal of integers."""
+        return int(value) if isinstance(value, str) and value.isdecimal() else value
+
     @field_validator("advertise")
     @classmethod
     def _check_advertise(cls, value: str) -> str:

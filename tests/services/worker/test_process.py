@@ -13,7 +13,9 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from libs.contracts.segue.v1 import worker_pb2, worker_pb2_grpc
+from libs.service.settings import load
 from services.worker.server import advertised_address
+from services.worker.settings import WorkerSettings
 from tests.services.worker.harness import (
     TIMEOUT_S,
     generate_request,
@@ -112,3 +114,8 @@ async def test_invalid_settings_fail_startup_with_a_remedy(settings: dict[str, s
 def test_a_wildcard_address_is_advertised_as_the_host_name() -> None:
     assert advertised_address("[::]:7000") == advertised_address("0.0.0.0:7000") == f"{socket.gethostname()}:7000"
     assert advertised_address("10.0.0.1:7000") == "10.0.0.1:7000"
+
+
+def test_page_size_can_be_given_as_text() -> None:
+    assert load(WorkerSettings, ["--page-size", "32"], {}).page_size == 32
+    assert load(WorkerSettings, [], {"SEGUE_WORKER_PAGE_SIZE": "64"}).page_size == 64
