@@ -231,7 +231,7 @@ async def test_peers_get_pieces(tmp_path):
     assert directory.counts.leases == 1
     await reading.aclose()
     assert directory.counts.leases == 0
-    assert chunks.disk().used == encoded.size and chunks.node == directory.node
+    assert chunks.disk().used == encoded.size and chunks.node == directory.volume_id
     await chunks.aclose()
     directory.close()
 
