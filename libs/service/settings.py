@@ -419,10 +419,10 @@ def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inpu
     message = message[:1].lower() + message[1:]
     name, *nested_keys = map(str, problem["loc"])
     field = settings.model_fields[name]
-    value, origin = inputs.get(name, _Input(None, settings.flag(name)))
+    given = inputs.get(name, _Input(None, settings.flag(name)))
 
     if is_table(field):
-        origin = ".".join([origin, *nested_keys])
+        origin = ".".join([given.origin, *nested_keys])
         if problem["type"] in ("extra_forbidden", "unexpected_keyword_argument"):
             return f"{origin}: unknown setting; {_suggest(nested_keys[-1], table_keys(field))}"
         return f"{origin}={problem['input']!r}: {message}" if nested_keys else f"{origin}: {message}"
@@ -430,5 +430,5 @@ def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inpu
         return f"{settings.variable(name)}: required; set it, or set {name} in the config file"
     if problem["type"] == "missing":
         return f"{settings.flag(name)}: required; give it, or set {settings.variable(name)}"
-    shown = "(not shown)" if is_secret(field) else " ".join(str(value).split())[:120]
-    return f"{origin}={shown}: {message} ({field.description}; {describe_default(field)})"
+    shown = "(not shown)" if is_secret(field) else " ".join(str(given.value).split())[:120]
+    return f"{given.origin}={shown}: {message} ({field.description}; {describe_default(field)})"

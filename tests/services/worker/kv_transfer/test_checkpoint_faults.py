@@ -292,6 +292,6 @@ async def test_a_bucket_that_cannot_be_used_is_a_clear_error(catalog, model, buc
     with pytest.raises(StorageError, match="secret key"):
         async with worker(model, tmp_path / "a", replace(bucket, secret_key="wrong" * 8), catalog.target):
             pass
-    with pytest.raises(StorageError, match="does not exist"):
+    with pytest.raises(StorageError, match="has no bucket"):
         async with worker(model, tmp_path / "b", replace(bucket, bucket="nobody-made-this"), catalog.target):
             pass
