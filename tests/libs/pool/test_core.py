@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from libs.pool.events import CommitGeneration, EndReason, NoticeKind, SetPolicy, SwapGeneration
+from libs.pool.events import CommitGeneration, EndReason, HealthChanged, NoticeKind, SetPolicy, SwapGeneration
 from libs.pool.generation import CommitObstacle, Trigger
 from libs.pool.inventory import Contour
 from libs.pool.model import CellTarget, Endpoint, WorkerTarget
@@ -494,3 +494,42 @@ def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> No
         # Each generation dials up to six writers, and each return from idle dials three.
         assert snapshot.connects <= 6 * (snapshot.commits["periodic"] + 1) + 3 * quiet_periods
         sim.assert_no_leaks()
+
+
+def test_map_that_changes_back_discards_its_pending_generation(sim: Simulation) -> None:
+    listed = connect_workers(sim, 2)
+    sim.auto_commit = False
+    sim.publish_map(*listed, endpoint(2))
+    sim.run(1)
+    assert sim.contours() == {Contour.ACTIVE: 5, Contour.WARM: 1}
+    sim.publish_map(*listed)
+    sim.run(1)
+    assert sim.core.generations.pending is None
+    assert {(record.contour, record.generation) for record in sim.records} == {(Contour.ACTIVE, 1)}
+
+
+def test_swap_before_the_first_map_is_refused(sim: Simulation) -> None:
+    sim.feed(SwapGeneration())
+    assert sim.notices == {NoticeKind.SWAP_REFUSED: 1}
+    assert sim.core.generations.pending is None
+
+
+def test_expired_periodic_generation_is_not_retried(sim: Simulation) -> None:
+    (only,) = connect_workers(sim, 1)
+    sim.up[only.key] = False
+    sim.feed(SetPolicy(STATIC.updated(reinit_interval_s=30, reinit_jitter=0, pending_ttl_s=5)))
+    sim.run(40)
+    assert (sim.core.generations.expired, sim.core.generations.pending) == (1, None)
+
+
+def test_replacement_is_cancelled_when_its_victim_is_lost(sim: Simulation) -> None:
+    connect_workers(sim, 1)
+    victim, sim.latency_s = sim.active()[0].writer, 5
+    sim.feed(SetPolicy(STATIC.updated(replace_degraded_s=1)))
+    sim.feed(HealthChanged(victim, frozenset({"ping_slow"})))
+    sim.run(2)
+    (successor,) = sim.dials
+    sim.end(victim)
+    sim.run(10)
+    assert successor not in sim.tunnels and not sim.core.replacements.phases()
+    assert len(sim.active()) == 2

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from libs.pool.model import Endpoint, WorkerTarget
+from libs.pool.model import Endpoint, PoolBugError, WorkerTarget
 from libs.pool.policy import PickMode, PoolPolicy
 from libs.pool.pool import Hooks, TunnelPool
 from libs.pool.readiness import Readiness, ReadinessState
@@ -207,3 +207,15 @@ async def test_per_core_cap_uses_the_detected_cores() -> None:
         assert harness.pool.policy.cores == len(os.sched_getaffinity(0))
         harness.pool.set_policy(PoolPolicy(cores=3, writers_per_core_max=5))
         assert harness.pool.policy.cap == 15
+
+
+@virtual_time
+async def test_broken_invariant_is_reported_once() -> None:
+    crashes: list[BaseException] = []
+    async with memory_pool(RARE_PINGS) as harness:
+        harness.pool._hooks = Hooks(crashed=crashes.append)
+        harness.pool._core.generations.active = 99
+        with pytest.raises(PoolBugError) as caught:
+            harness.pool.drain("unknown")
+        harness.pool.swap()
+    assert crashes == [caught.value]

@@ -11,6 +11,7 @@ import pytest
 
 from libs.tunnel import (
     ChannelFullError,
+    ChannelLimits,
     Closed,
     CloseReason,
     Degraded,
@@ -534,3 +535,18 @@ async def test_dialing_side_enforces_its_connection_limit() -> None:
         with pytest.raises(TooManyRoutesError):
             await pair.dialing.tunnel.open(b"x")
         near.close()
+
+
+@pytest.mark.parametrize(
+    ("config_type", "name", "value"),
+    [
+        (ChannelLimits, "high_items", 0),
+        (ChannelLimits, "congested_s", -1),
+        (TunnelConfig, "ack_every", 10_000),
+        (TunnelConfig, "command_bytes", 1),
+        (TunnelConfig, "ping_jitter_s", 100),
+    ],
+)
+def test_inconsistent_limits_are_rejected(config_type: type, name: str, value: int) -> None:
+    with pytest.raises(ValueError, match=name):
+        config_type(**{name: value})
