@@ -1,4 +1,5 @@
-"""`segue cache`: what is stored where, how big, whose, how often used; and what keeps it in order.
+"""`segue cache` inspects and maintains the stored KV cache.
 
-Each command is a thin shell over the catalog's calls. `verify` alone reads the bucket itself.
+`app` defines the commands, which call the catalog through `client`. `inventory` turns the responses into JSON
+documents and `tables` into terminal output. `verify` checks the catalog's records against the objects in the bucket.
 """

@@ -1,96 +1,87 @@
-"""The commands."""
+"""The `segue cache` commands. docs/cache.md is their user guide."""
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from cli.cache import tables
-from cli.cache.chunks import all_chunks, find_chunk
-from cli.cache.inventory import Sum, add_to, plain_chunk, plain_collected
+from cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain
+from cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, removals_to_json
 from cli.connection import Json, connect, console, fail, run
 from cli.output import bar, print_json
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
 app = typer.Typer(
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    help="What is stored where, how big, whose, how often used; and what keeps it in order.",
+    no_args_is_help=True, pretty_exceptions_enable=False, help="Inspect and maintain the stored KV cache."
 )
-
-Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Only this model variant.")]
-Owner = Annotated[str, typer.Option(metavar="HEX", help="Only this owner.")]
-HashPrefix = Annotated[str, typer.Option("--hash", metavar="HEX", help="Only hashes that begin so.")]
-Hashes = Annotated[list[str], typer.Argument(metavar="HASH...", help="Hashes, or enough first digits of each.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only report what would be done.")]
-
-
 app.callback()(connect)
+
+Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Select the model with this fingerprint.")]
+Owner = Annotated[str, typer.Option(metavar="HEX", help="Select the tenant with this owner id.")]
+HashPrefix = Annotated[str, typer.Option("--hash", metavar="HEX", help="Select chunks whose hash has this prefix.")]
+Hashes = Annotated[list[str], typer.Argument(metavar="HASH...", help="Chunk hashes, or unique prefixes of them.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would be done, and change nothing.")]
 
 
 @app.command("ls")
-def list_chunks(
+def list_cache(
     context: typer.Context,
     fingerprint: Fingerprint = "",
     owner: Owner = "",
     hash_prefix: HashPrefix = "",
-    chunks: Annotated[bool, typer.Option("--chunks", help="Every chunk, not sums by model and owner.")] = False,
+    per_chunk: Annotated[bool, typer.Option("--chunks", help="List each chunk instead of totals.")] = False,
     as_json: Json = False,
 ) -> None:
-    """What is stored: by model and owner, or chunk by chunk."""
+    """List the stored KV cache by model and owner."""
+    chunks: list[pb.ListedChunk] = []
+    by_owner: dict[tuple[str, str], OwnerSummary] = {}
 
-    async def command(stub: Any) -> tuple[list[pb.ListedChunk], dict[tuple[str, str], Sum]]:
-        found: list[pb.ListedChunk] = []
-        sums: dict[tuple[str, str], Sum] = {}
+    async def command(stub: Any) -> None:
         with bar(as_json) as progress:
             task = progress.add_task("chunks", total=None, note="")
-            async for listed in all_chunks(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix):
+            async for listed in iter_chunks(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix):
                 progress.advance(task)
-                add_to(sums, listed)
-                if chunks:
-                    found.append(listed)
-        return found, sums
+                key = (listed.fingerprint, listed.chunk.owner)
+                by_owner.setdefault(key, OwnerSummary(*key)).add(listed)
+                if per_chunk:
+                    chunks.append(listed)
 
-    found, sums = run(context.obj, command)
-    rows = [sums[of] for of in sorted(sums)]
-    if as_json:
-        print_json([plain_chunk(item) for item in found] if chunks else [row.plain() for row in rows])
-    elif chunks:
-        tables.chunks(sorted(found, key=lambda item: (item.fingerprint, item.chunk.start, item.chunk.hash)))
+    run(context.obj, command)
+    summaries = [by_owner[key] for key in sorted(by_owner)]
+    if as_json and per_chunk:
+        print_json([chunk_to_json(listed) for listed in chunks])
+    elif as_json:
+        print_json([summary.to_json() for summary in summaries])
+    elif not summaries:
+        typer.echo("no chunks found")
+    elif per_chunk:
+        tables.print_chunks(chunks)
     else:
-        tables.sums(rows)
+        tables.print_summaries(summaries)
 
 
 @app.command()
 def show(
     context: typer.Context,
-    hash: Annotated[str, typer.Argument(metavar="HASH", help="A hash, or enough of its first digits.")],
+    hash_prefix: Annotated[str, typer.Argument(metavar="HASH", help="A chunk hash, or a unique prefix of it.")],
     fingerprint: Fingerprint = "",
     as_json: Json = False,
 ) -> None:
-    """One chunk: its place in the chain, its objects, replicas, pin and use."""
+    """Show one chunk with its ancestors, objects, SSD copies, pin and usage."""
 
     async def command(stub: Any) -> tuple[pb.ListedChunk, list[pb.Chunk]]:
-        found = await find_chunk(stub, hash, fingerprint)
-        chain = [found.chunk]
-        while chain[0].start:
-            reply = await stub.ListChunks(
-                pb.ListChunksRequest(fingerprint=found.fingerprint, hash_prefix=chain[0].parent)
-            )
-            if not reply.chunks:
-                console.print(f"the parent {chain[0].parent} is missing: run `segue cache verify`")
-                break
-            chain.insert(0, reply.chunks[0].chunk)
-        return found, chain
+        listed = await find_chunk(stub, hash_prefix, fingerprint)
+        return listed, await read_chain(stub, listed)
 
-    found, chain = run(context.obj, command)
-    row = plain_chunk(found)
+    listed, chain = run(context.obj, command)
     if as_json:
-        print_json({**row, "chain": [chunk.hash for chunk in chain]})
+        print_json(chunk_to_json(listed) | {"chain": [chunk.hash for chunk in chain]})
     else:
-        tables.chunk(row, chain)
+        tables.print_chunk_details(listed, chain)
 
 
 @app.command()
@@ -99,185 +90,164 @@ def verify(
     fingerprint: Fingerprint = "",
     owner: Owner = "",
     hash_prefix: HashPrefix = "",
-    facts_only: Annotated[bool, typer.Option("--facts-only", help="Walk the chains; read no object.")] = False,
+    facts_only: Annotated[
+        bool, typer.Option("--facts-only", help="Check the catalog's records without downloading objects.")
+    ] = False,
     config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="The catalog's settings file, for its s3_… settings.")
+        Path | None, typer.Option(metavar="FILE", help="Read the S3 settings from the catalog's config file.")
     ] = None,
-    s3_endpoint: Annotated[str, typer.Option(metavar="URL", help="Instead of the catalog's setting.")] = "",
+    s3_endpoint: Annotated[str, typer.Option(metavar="URL", help="Override the catalog's s3_endpoint.")] = "",
     repair: Annotated[
-        bool,
-        typer.Option("--repair", help="Remove facts whose objects are gone, with all that follows them."),
+        bool, typer.Option("--repair", help="Remove chunks with missing objects, and their descendants.")
     ] = False,
     dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
-    """Walk chains, read and hash every object, report each fault. Exit code 1 if any is left.
+    """Check every chunk and object. Exit with code 1 if faults remain.
 
-    With --repair the catalog then removes the facts whose objects are gone (with --dry-run it says which): it asks for
-    each object itself, so --facts-only saves reading them all here.
-
-    A local cluster's bucket is found automatically. With --catalog,
-    the bucket is read with the catalog's settings: SEGUE_CATALOG_S3_ENDPOINT, SEGUE_CATALOG_S3_BUCKET,
-    SEGUE_CATALOG_S3_ACCESS_KEY, SEGUE_CATALOG_S3_SECRET_KEY, or the same keys in --config.
+    A local cluster's bucket is found automatically. With --catalog, set the
+    SEGUE_CATALOG_S3_* variables as for the catalog, or pass --config.
     """
-    # Its imports would slow every other command down.
-    from cli.cache import verify_command
+    # Importing numpy and the S3 client at the top would slow down every other command.
+    from cli.cache.verify import has_remaining_faults, load_s3_config, verify_chunks
 
     if repair and hash_prefix:
-        raise typer.BadParameter("chains are repaired as wholes: --repair goes with --fingerprint and --owner only")
+        raise typer.BadParameter("--repair cannot be combined with --hash: use --fingerprint or --owner")
     if dry_run and not repair:
-        raise typer.BadParameter("--dry-run goes with --repair: without it nothing is changed anyway")
-    bucket = None if facts_only else verify_command.bucket_of(context.obj, config, s3_endpoint)
-    mending = (verify_command.Mending.DRY if dry_run else verify_command.Mending.REPAIR) if repair else None
-    if verify_command.verify(context.obj, fingerprint, owner, hash_prefix, bucket, mending, as_json):
+        raise typer.BadParameter("--dry-run requires --repair")
+    bucket = None if facts_only else load_s3_config(context.obj, config, s3_endpoint)
+    result = run(
+        context.obj,
+        lambda stub: verify_chunks(
+            stub, bucket, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix, silent=as_json
+        ),
+    )
+    document = asdict(result)
+    repaired = None
+    if repair:
+        request = pb.RepairRequest(fingerprint=fingerprint, owner=owner, dry_run=dry_run)
+        repaired = run(context.obj, lambda stub: follow_job(stub.Repair(request), pb.RepairResponse(), as_json))
+        missing = [fields_to_json(item) for item in repaired.missing]
+        document["repair"] = removals_to_json(repaired, dry_run) | {"pinned": repaired.pinned, "missing": missing}
+
+    if as_json:
+        print_json(document)
+    else:
+        tables.print_faults(result.faults)
+        typer.echo(f"{result.chunks} chunks, {tables.format_size(result.bytes)} read, {len(result.faults)} faults")
+        if repaired is not None:
+            tables.print_removals(repaired.collected, dry_run)
+            typer.echo(f"{len(repaired.missing)} objects are missing, affecting {repaired.pinned} pinned chunks")
+    if has_remaining_faults(result, repaired, dry_run):
         raise typer.Exit(1)
 
 
 @app.command()
 def gc(context: typer.Context, dry_run: DryRun = False, as_json: Json = False) -> None:
-    """Collect garbage now: what is past its retention, superseded, unnamed, forgotten."""
-
-    async def command(stub: Any) -> tuple[list[pb.Collected], pb.CollectGarbageResponse]:
-        items: list[pb.Collected] = []
-        last = pb.CollectGarbageResponse()
-        with bar(as_json) as progress:
-            task = progress.add_task("collecting", total=None, note="")
-            async for last in stub.CollectGarbage(pb.CollectGarbageRequest(dry_run=dry_run)):
-                items += last.collected
-                note = f"{last.totals.chunks_examined} chunks, {last.totals.objects_examined} objects looked at"
-                progress.update(task, description=last.phase, completed=len(items), note=note)
-        if not last.done:
-            fail("the stream ended early: run it again")
-        return items, last
-
-    items, last = run(context.obj, command)
-    totals = last.totals
-    if last.bucket_of_another:
-        console.print("the bucket is another etcd's: objects without facts are left alone (`rebuild` adopts it)")
+    """Remove expired chunks and unreferenced objects now."""
+    request = pb.CollectGarbageRequest(dry_run=dry_run)
+    result = run(
+        context.obj, lambda stub: follow_job(stub.CollectGarbage(request), pb.CollectGarbageResponse(), as_json)
+    )
+    if result.bucket_owner_mismatch:
+        console.print(
+            "Orphaned objects were kept because the bucket's ownership marker does not match etcd. "
+            "If no other cluster uses the bucket, run `segue cache rebuild` to adopt it."
+        )
     if as_json:
-        print_json(plain_collected(items, totals, dry_run))
+        print_json(removals_to_json(result, dry_run))
         return
-    tables.collected(items, dry_run)
-    waiting = "" if not totals.objects_waiting else f"; {totals.objects_waiting} objects wait for their grace period"
-    console.print(f"{totals.chunks_examined} chunks and {totals.objects_examined} objects looked at{waiting}")
+    tables.print_removals(result.collected, dry_run)
+    console.print(f"examined {result.totals.chunks_examined} chunks and {result.totals.objects_examined} objects")
+    if result.totals.objects_waiting:
+        console.print(f"{result.totals.objects_waiting} objects will be deleted after their grace period")
 
 
 @app.command()
 def pin(
     context: typer.Context,
     hashes: Hashes,
-    why: Annotated[str, typer.Option(metavar="TEXT", help="Why it is kept.")] = "",
-    who: Annotated[str, typer.Option(metavar="NAME", envvar="USER", help="Who pins it.")] = "",
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason for keeping the chunks.")] = "",
+    pinned_by: Annotated[str, typer.Option("--by", metavar="NAME", envvar="USER", help="Your name.")] = "",
     fingerprint: Fingerprint = "",
     as_json: Json = False,
 ) -> None:
-    """Keep chunks, and all before them in their chains, whatever retention says."""
+    """Protect chunks and their ancestors from garbage collection."""
 
-    async def command(stub: Any) -> list[pb.ListedChunk]:
-        chunks = [await find_chunk(stub, hash, fingerprint) for hash in hashes]
-        ids = [pb.ChunkId(fingerprint=chunk.fingerprint, hash=chunk.chunk.hash) for chunk in chunks]
-        reply = await stub.Pin(pb.PinRequest(chunks=ids, who=who, why=why))
-        if reply.unknown:
-            fail(f"{', '.join(reply.unknown)} went in the meantime; the others are pinned")
+    async def command(stub: Any) -> list[pb.ChunkId]:
+        chunks = await find_chunk_ids(stub, hashes, fingerprint)
+        response = await stub.Pin(pb.PinRequest(chunks=chunks, pinned_by=pinned_by, reason=reason))
+        if response.unknown:
+            fail(f"pinned all chunks except these, which were just removed: {', '.join(response.unknown)}")
         return chunks
 
-    chunks = run(context.obj, command)
-    _said(as_json, "pinned", [chunk.chunk.hash for chunk in chunks])
+    _print_hashes("pinned", run(context.obj, command), as_json)
 
 
 @app.command()
 def unpin(context: typer.Context, hashes: Hashes, fingerprint: Fingerprint = "", as_json: Json = False) -> None:
-    """Take pins away."""
+    """Remove the pins of chunks."""
 
-    async def command(stub: Any) -> list[pb.ListedChunk]:
-        chunks = [await find_chunk(stub, hash, fingerprint) for hash in hashes]
-        ids = [pb.ChunkId(fingerprint=chunk.fingerprint, hash=chunk.chunk.hash) for chunk in chunks]
-        await stub.Unpin(pb.UnpinRequest(chunks=ids))
+    async def command(stub: Any) -> list[pb.ChunkId]:
+        chunks = await find_chunk_ids(stub, hashes, fingerprint)
+        await stub.Unpin(pb.UnpinRequest(chunks=chunks))
         return chunks
 
-    chunks = run(context.obj, command)
-    _said(as_json, "unpinned", [chunk.chunk.hash for chunk in chunks])
+    _print_hashes("unpinned", run(context.obj, command), as_json)
 
 
 @app.command()
 def purge(
     context: typer.Context,
-    owner: Annotated[str, typer.Argument(metavar="OWNER", help="The owner, as `segue cache ls` shows it, whole.")],
+    owner: Annotated[str, typer.Argument(metavar="OWNER", help="The owner id that `segue cache ls` shows.")],
     dry_run: DryRun = False,
-    include_pinned: Annotated[bool, typer.Option("--include-pinned", help="Pinned chunks too.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    include_pinned: Annotated[bool, typer.Option("--include-pinned", help="Also delete pinned chunks.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Remove all chunks of one owner, facts and bytes, at once."""
+    """Delete all of one tenant's chunks and objects immediately."""
     if not (dry_run or yes):
-        typer.confirm(f"Remove everything of owner {owner} for good?", abort=True, err=True)
-
-    async def command(stub: Any) -> tuple[list[pb.Collected], pb.PurgeResponse]:
-        items: list[pb.Collected] = []
-        last = pb.PurgeResponse()
-        request = pb.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
-        with bar(as_json) as progress:
-            task = progress.add_task("purging", total=None, note="")
-            async for last in stub.Purge(request):
-                items += last.collected
-                progress.update(task, description=last.phase, completed=len(items), note="")
-        if not last.done:
-            fail("the stream ended early: run it again")
-        return items, last
-
-    items, last = run(context.obj, command)
+        typer.confirm(f"Permanently delete all chunks of owner {owner}?", abort=True, err=True)
+    request = pb.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
+    result = run(context.obj, lambda stub: follow_job(stub.Purge(request), pb.PurgeResponse(), as_json))
     if as_json:
-        plain = plain_collected(items, last.totals, dry_run)
-        print_json({**plain, "pinned": last.pinned, "nodes": list(last.volume_ids)})
+        print_json(removals_to_json(result, dry_run) | {"pinned": result.pinned, "volume_ids": list(result.volume_ids)})
         return
-    tables.collected(items, dry_run)
-    if last.pinned:
-        console.print(f"{last.pinned} chunks stay because of pins (--include-pinned takes them too)")
-    if last.volume_ids:
-        console.print(f"told to drop their copies: {', '.join(last.volume_ids)}")
+    tables.print_removals(result.collected, dry_run)
+    if result.pinned:
+        console.print(f"{result.pinned} chunks are kept because of pins; use --include-pinned to delete them")
+    if result.volume_ids:
+        console.print(f"SSD volumes with copies to delete: {', '.join(result.volume_ids)}")
 
 
 @app.command()
 def rebuild(
     context: typer.Context, fingerprint: Fingerprint = "", dry_run: DryRun = False, as_json: Json = False
 ) -> None:
-    """Restore chunk facts from the bucket, as after a loss of etcd's data."""
-
-    async def command(stub: Any) -> tuple[list[pb.Unusable], pb.RebuildResponse]:
-        unusable: list[pb.Unusable] = []
-        last = pb.RebuildResponse()
-        request = pb.RebuildRequest(fingerprint=fingerprint, dry_run=dry_run)
-        with bar(as_json) as progress:
-            task = progress.add_task("rebuilding", total=None, note="")
-            async for last in stub.Rebuild(request):
-                unusable += last.unusable
-                note = f"{last.published} published, {last.standing} stood already, {len(unusable)} unusable"
-                progress.update(task, description=last.phase, completed=last.read, total=last.objects, note=note)
-        if not last.done:
-            fail("the stream ended early: run it again")
-        return unusable, last
-
-    unusable, last = run(context.obj, command)
+    """Recreate chunk records from the bucket after etcd has lost its data."""
+    request = pb.RebuildRequest(fingerprint=fingerprint, dry_run=dry_run)
+    result = run(context.obj, lambda stub: follow_job(stub.Rebuild(request), pb.RebuildResponse(), as_json))
     if as_json:
         print_json(
             {
                 "dry_run": dry_run,
-                "objects": last.objects,
-                "read": last.read,
-                "published": last.published,
-                "standing": last.standing,
-                "unusable": [{"key": u.key, "reason": u.reason, "detail": u.detail} for u in unusable],
+                "objects": result.objects,
+                "read": result.read,
+                "published": result.published,
+                "already_present": result.already_present,
+                "unusable": [fields_to_json(item) for item in result.unusable],
             }
         )
         return
-    would = "would be published" if dry_run else "published"
-    typer.echo(f"{last.objects} objects, {last.published} chunks {would}, {last.standing} stood already")
-    for one in unusable:
-        typer.echo(f"{one.reason}  {one.key}  {one.detail}")
+    for item in result.unusable:
+        tables.print_problem(f"{item.reason}  {item.key}", item.detail)
+    verb = "would be published" if dry_run else "published"
+    typer.echo(f"{result.objects} objects, {result.published} chunks {verb}, {result.already_present} already present")
 
 
-def _said(as_json: bool, what: str, hashes: list[str]) -> None:
+def _print_hashes(action: str, chunks: list[pb.ChunkId], as_json: bool) -> None:
     if as_json:
-        print_json({what: hashes})
+        print_json({action: [chunk.hash for chunk in chunks]})
     else:
-        typer.echo(f"{what}: {', '.join(hashes)}")
+        for chunk in chunks:
+            typer.echo(f"{action} {chunk.hash}")

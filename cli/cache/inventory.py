@@ -1,39 +1,49 @@
-"""What is stored, summed by model and owner. Pure: chunks in, rows and plain values out."""
+"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints."""
 
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
+
+from google.protobuf.message import Message
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
-_READY = pb.REPLICA_STATE_READY
 
-
-def day_text(day: int) -> str:
-    """2026-01-31 for days since 1970-01-01."""
+def format_day(day: int) -> str:
+    """Format days since 1970-01-01 as an ISO date."""
     return (dt.date(1970, 1, 1) + dt.timedelta(days=day)).isoformat()
 
 
-def size_of(chunk: pb.Chunk) -> int:
-    """Bytes in the bucket."""
+def stored_bytes(chunk: pb.Chunk) -> int:
+    """Return the total size of a chunk's objects."""
     return sum(receipt.size for receipt in chunk.receipts)
 
 
-def size_text(size: float) -> str:
-    """1536 → 1.5 KiB."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
+def ready_volumes(listed: pb.ListedChunk) -> set[str]:
+    """Return the SSD volumes that hold a readable copy of at least one of the chunk's layer groups."""
+    return {replica.volume_id for replica in listed.replicas if replica.state == pb.REPLICA_STATE_READY}
+
+
+def state_label(replica: pb.Replica) -> str:
+    return str(pb.ReplicaState.Name(replica.state)).removeprefix("REPLICA_STATE_").lower()
+
+
+def reason_label(item: pb.Collected) -> str:
+    return str(pb.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
 
 
 @dataclass
-class Sum:
-    """One owner's chunks of one model. replicas: ready ones, by directory; use_days: chunk-days of use."""
+class OwnerSummary:
+    """Totals over one tenant's chunks of one model.
+
+    Attributes:
+        chunks: Number of full chunks.
+        tails: Number of partial chunks.
+        use_days: Sum, over all chunks, of the number of days on which each was used.
+        replicas: Number of chunks with a readable copy, by SSD volume.
+    """
 
     fingerprint: str
     owner: str
@@ -51,37 +61,27 @@ class Sum:
         self.chunks += not chunk.tail
         self.tails += chunk.tail
         self.tokens += chunk.end - chunk.start
-        self.bytes += size_of(chunk)
+        self.bytes += stored_bytes(chunk)
         self.pinned += listed.HasField("pin")
         self.use_days += listed.use_days
         self.last_use_day = max(self.last_use_day, listed.last_use_day)
-        for node in {replica.volume_id for replica in listed.replicas if replica.state == _READY}:
-            self.replicas[node] = self.replicas.get(node, 0) + 1
+        for volume_id in sorted(ready_volumes(listed)):
+            self.replicas[volume_id] = self.replicas.get(volume_id, 0) + 1
 
-    def plain(self) -> dict[str, Any]:
-        return {
-            "fingerprint": self.fingerprint,
-            "owner": self.owner,
-            "chunks": self.chunks,
-            "tails": self.tails,
-            "tokens": self.tokens,
-            "bytes": self.bytes,
-            "pinned": self.pinned,
-            "use_days": self.use_days,
-            "last_use": day_text(self.last_use_day),
-            "replicas": dict(sorted(self.replicas.items())),
-        }
+    def to_json(self) -> dict[str, Any]:
+        document = asdict(self)
+        document["last_use"] = format_day(document.pop("last_use_day"))
+        return document
 
 
-def add_to(sums: dict[tuple[str, str], Sum], listed: pb.ListedChunk) -> None:
-    """Counts one chunk where it belongs."""
-    of = (listed.fingerprint, listed.chunk.owner)
-    sums.setdefault(of, Sum(*of)).add(listed)
+def fields_to_json(message: Message) -> dict[str, Any]:
+    """Convert a message with only scalar fields. Unlike protobuf's JSON mapping, 64-bit integers stay numbers."""
+    return {name: getattr(message, name) for name in message.DESCRIPTOR.fields_by_name}
 
 
-def plain_chunk(listed: pb.ListedChunk) -> dict[str, Any]:
-    """One chunk with everything known of it."""
-    chunk = listed.chunk
+def chunk_to_json(listed: pb.ListedChunk) -> dict[str, Any]:
+    chunk, pin = listed.chunk, listed.pin
+    pin_fields = {"pinned_by": pin.pinned_by, "reason": pin.reason, "pinned_ms": pin.pinned_ms}
     return {
         "fingerprint": listed.fingerprint,
         "hash": chunk.hash,
@@ -91,49 +91,22 @@ def plain_chunk(listed: pb.ListedChunk) -> dict[str, Any]:
         "tail": chunk.tail,
         "owner": chunk.owner,
         "tokens_sha256": chunk.tokens_sha256,
-        "bytes": size_of(chunk),
+        "bytes": stored_bytes(chunk),
         "created_ms": chunk.created_ms,
-        "last_use": day_text(listed.last_use_day),
+        "last_use": format_day(listed.last_use_day),
         "use_days": listed.use_days,
-        "pin": {"who": listed.pin.who, "why": listed.pin.why, "pinned_ms": listed.pin.pinned_ms}
-        if listed.HasField("pin")
-        else None,
-        "objects": [
-            {"group": r.group, "bucket": r.bucket, "key": r.key, "bytes": r.size, "content_id": r.content_id}
-            for r in chunk.receipts
-        ],
-        "replicas": [
-            {
-                "node": r.volume_id,
-                "group": r.group,
-                "state": pb.ReplicaState.Name(r.state).removeprefix("REPLICA_STATE_").lower(),
-                "content_id": r.content_id,
-            }
-            for r in listed.replicas
-        ],
+        "pin": pin_fields if listed.HasField("pin") else None,
+        "objects": [fields_to_json(receipt) for receipt in chunk.receipts],
+        "replicas": [fields_to_json(replica) | {"state": state_label(replica)} for replica in listed.replicas],
     }
 
 
-def plain_collected(items: Iterable[pb.Collected], totals: pb.CollectTotals, dry_run: bool) -> dict[str, Any]:
-    """What was removed, or would be, and the sums."""
+def removals_to_json(
+    result: pb.CollectGarbageResponse | pb.PurgeResponse | pb.RepairResponse, dry_run: bool
+) -> dict[str, Any]:
+    """Convert the removed items and the totals of a maintenance job."""
     return {
         "dry_run": dry_run,
-        "collected": [
-            {
-                "reason": pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower(),
-                **{field.name: value for field, value in item.ListFields() if field.name != "reason"},
-            }
-            for item in items
-        ],
-        "totals": {field.name: getattr(totals, field.name) for field in totals.DESCRIPTOR.fields},
+        "collected": [fields_to_json(item) | {"reason": reason_label(item)} for item in result.collected],
+        "totals": fields_to_json(result.totals),
     }
-
-
-def chain_of(hash: str, chunks: Iterable[pb.Chunk]) -> list[pb.Chunk]:
-    """From the first chunk to the one named, as far as they are among `chunks`."""
-    by_hash = {chunk.hash: chunk for chunk in chunks}
-    chain: list[pb.Chunk] = []
-    while hash in by_hash:
-        chain.append(by_hash.pop(hash))
-        hash = chain[-1].parent
-    return chain[::-1]

@@ -1,91 +1,151 @@
-"""Tables of `segue cache`."""
+"""Terminal output of `segue cache`.
+
+Everything is laid out for 80 columns. Fingerprints and owner ids are printed in full, because other commands take them
+as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+import textwrap
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
 
+import typer
 from rich.console import Console
 from rich.table import Table
 
-from cli.cache.inventory import Sum, day_text, size_of, size_text
+from cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, state_label, stored_bytes
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
 if TYPE_CHECKING:
     from cli.cache.verify import Fault
 
-
-def sums(rows: Iterable[Sum]) -> None:
-    table = Table("model", "owner", box=None, header_style="bold")
-    for name in ("chunks", "tails", "tokens", "size", "pinned", "days used", "last use"):
-        table.add_column(name, justify="right")
-    table.add_column("on SSDs")
-    for row in rows:
-        replicas = ", ".join(f"{node[:8]} {count}" for node, count in sorted(row.replicas.items()))
-        numbers = (row.chunks, row.tails, row.tokens, size_text(row.bytes), row.pinned, row.use_days)
-        last = day_text(row.last_use_day)
-        table.add_row(row.fingerprint[:12], row.owner[:12], *map(str, numbers), last, replicas or "-")
-    Console().print(table)
+_HASH_DIGITS = 16
 
 
-def chunks(rows: Iterable[pb.ListedChunk]) -> None:
-    table = Table("hash", "model", "owner", "tokens", box=None, header_style="bold")
-    for name in ("size", "days used", "last use"):
-        table.add_column(name, justify="right")
-    table.add_column("on SSDs")
-    table.add_column("pinned by")
-    for row in rows:
-        chunk = row.chunk
-        nodes = sorted({r.volume_id[:8] for r in row.replicas if r.state == pb.REPLICA_STATE_READY})
-        table.add_row(
-            chunk.hash[:16],
-            row.fingerprint[:12],
-            chunk.owner[:12],
-            f"{chunk.start}-{chunk.end}{' tail' if chunk.tail else ''}",
-            size_text(size_of(chunk)),
-            str(row.use_days),
-            day_text(row.last_use_day),
-            " ".join(nodes) or "-",
-            row.pin.who or "-",
-        )
-    Console().print(table)
+def format_size(size: float) -> str:
+    """Format a number of bytes with a binary unit, such as "1.5 KiB"."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
 
 
-def chunk(row: dict[str, Any], chain: list[pb.Chunk]) -> None:
-    table = Table(box=None, show_header=False)
-    for name, value in row.items():
-        if name in ("objects", "replicas"):
-            for i, item in enumerate(value):
-                text = "  ".join(str(part) for part in item.values())
-                table.add_row(name if i == 0 else "", text, style=None)
-        elif value not in (None, ""):
-            table.add_row(name, str(value))
-    table.add_row("chain", " → ".join(f"{c.hash[:8]} [{c.start},{c.end})" for c in chain))
-    Console(soft_wrap=True).print(table)
+def print_summaries(summaries: Iterable[OwnerSummary]) -> None:
+    """Print one table per model with a row per owner. The summaries must be sorted by model."""
+    for index, (fingerprint, rows) in enumerate(groupby(summaries, key=lambda summary: summary.fingerprint)):
+        if index:
+            typer.echo()
+        typer.echo(f"model {fingerprint}")
+        table = _table(["owner"], ["chunks", "size", "on SSD", "pins", "last use"])
+        for row in rows:
+            table.add_row(
+                row.owner,
+                str(row.chunks + row.tails),
+                format_size(row.bytes),
+                str(sum(row.replicas.values())),
+                str(row.pinned),
+                format_day(row.last_use_day),
+            )
+        _print(table)
 
 
-def collected(items: Iterable[pb.Collected], dry: bool) -> None:
-    by_reason: dict[tuple[str, str], tuple[int, int]] = {}
+def print_chunks(chunks: Iterable[pb.ListedChunk]) -> None:
+    """Print one table per model and owner with a row per chunk."""
+    ordered = sorted(chunks, key=lambda row: (row.fingerprint, row.chunk.owner, row.chunk.start, row.chunk.hash))
+    groups = groupby(ordered, key=lambda row: (row.fingerprint, row.chunk.owner))
+    for index, ((fingerprint, owner), rows) in enumerate(groups):
+        if index:
+            typer.echo()
+        typer.echo(f"model {fingerprint}\nowner {owner}")
+        table = _table(["hash", "tokens"], ["size", "on SSD", "pinned", "last use"])
+        for row in rows:
+            table.add_row(
+                row.chunk.hash[:_HASH_DIGITS],
+                _token_range(row.chunk),
+                format_size(stored_bytes(row.chunk)),
+                str(len(ready_volumes(row))),
+                "yes" if row.HasField("pin") else "-",
+                format_day(row.last_use_day),
+            )
+        _print(table)
+
+
+def print_chunk_details(listed: pb.ListedChunk, chain: Sequence[pb.Chunk]) -> None:
+    """Print one chunk. `chain` holds its ancestors and the chunk itself."""
+    chunk = listed.chunk
+    table = _table(["field", "value"])
+    table.show_header = False
+    table.add_row("hash", chunk.hash)
+    table.add_row("parent", chunk.parent)
+    table.add_row("model", listed.fingerprint)
+    table.add_row("owner", chunk.owner)
+    table.add_row("tokens", _token_range(chunk))
+    table.add_row("size", format_size(stored_bytes(chunk)))
+    table.add_row("last use", format_day(listed.last_use_day))
+    table.add_row("days used", str(listed.use_days))
+    if listed.HasField("pin"):
+        table.add_row("pinned by", f"{listed.pin.pinned_by or '-'} ({listed.pin.reason or 'no reason given'})")
+    for receipt in chunk.receipts:
+        table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
+    for replica in listed.replicas:
+        table.add_row("on SSD", f"{replica.volume_id} {replica.group} {state_label(replica)}")
+    table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
+    _print(table)
+
+
+def print_removals(items: Sequence[pb.Collected], dry_run: bool) -> None:
+    """Print the number and size of removed items by kind and reason."""
+    if not items:
+        typer.echo("nothing to remove")
+        return
+    counts: Counter[tuple[str, str]] = Counter()
+    sizes: Counter[tuple[str, str]] = Counter()
     for item in items:
-        reason = pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower().replace("_", " ")
-        kind = "object" if item.key else ("replica" if item.volume_id else "chunk")
-        if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
-            kind = "upload"
-        count, size = by_reason.get((kind, reason), (0, 0))
-        by_reason[kind, reason] = (count + 1, size + item.bytes)
-    table = Table("what", "why", box=None, header_style="bold")
-    table.add_column("would be removed" if dry else "removed", justify="right")
-    table.add_column("bytes", justify="right")
-    for (kind, reason), (count, size) in sorted(by_reason.items()):
-        table.add_row(kind, reason, str(count), size_text(size) if size else "-")
-    if by_reason:
-        Console().print(table)
-    else:
-        Console().print("nothing to remove")
+        row = (_kind(item), reason_label(item).replace("_", " "))
+        counts[row] += 1
+        sizes[row] += item.bytes
+    table = _table(["kind", "reason"], ["would remove" if dry_run else "removed", "size"])
+    for row in sorted(counts):
+        table.add_row(*row, str(counts[row]), format_size(sizes[row]) if sizes[row] else "-")
+    _print(table)
 
 
-def faults(rows: Iterable[Fault]) -> None:
-    table = Table("chunk", "group", "fault", "detail", box=None, header_style="bold")
-    for row in rows:
-        table.add_row(row.hash[:16], row.group or "-", row.reason, row.detail)
-    Console(soft_wrap=True).print(table)
+def print_faults(faults: Iterable[Fault]) -> None:
+    for fault in faults:
+        print_problem(f"{fault.hash[:_HASH_DIGITS]}  {fault.reason}  {fault.group}".rstrip(), fault.detail)
+
+
+def print_problem(heading: str, detail: str) -> None:
+    """Print a heading line and an indented explanation."""
+    typer.echo(heading)
+    typer.echo(textwrap.fill(detail, Console().width, initial_indent="  ", subsequent_indent="  "))
+
+
+def _kind(item: pb.Collected) -> str:
+    if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
+        return "upload"
+    if item.key:
+        return "object"
+    return "replica" if item.volume_id else "chunk"
+
+
+def _token_range(chunk: pb.Chunk) -> str:
+    return f"{chunk.start}-{chunk.end}{' tail' if chunk.tail else ''}"
+
+
+def _table(text_columns: Sequence[str], number_columns: Sequence[str] = ()) -> Table:
+    """Create a table whose cells wrap instead of being cut off."""
+    table = Table(box=None, header_style="bold", pad_edge=False)
+    for name in text_columns:
+        table.add_column(name, overflow="fold")
+    for name in number_columns:
+        table.add_column(name, justify="right", overflow="fold")
+    return table
+
+
+def _print(table: Table) -> None:
+    Console(markup=False, emoji=False).print(table)  # Pins contain user-supplied text.

@@ -1,4 +1,4 @@
-"""`python -m services.catalog`."""
+"""Run the catalog service with `python -m services.catalog`."""
 
 from libs.service.lifecycle import main
 from services.catalog.server import build

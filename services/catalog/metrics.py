@@ -1,107 +1,71 @@
-"""What the catalog measures. No label names a tenant, a worker or a chunk."""
+"""Prometheus metrics of the catalog. No label identifies a tenant, a worker or a chunk."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
-_SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_DURATION_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 
 
 class CatalogMetrics:
-    """Registers itself in `registry`; the methods are the observers that the parts are given."""
+    """Creates the catalog's metrics in `registry`."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._registry = registry
-        self._rpc = Histogram(
-            "segue_catalog_rpc_seconds", "Duration of calls", ("method", "code"), registry=registry, buckets=_SECONDS
+        counter = partial(Counter, registry=registry)
+        gauge = partial(Gauge, registry=registry)
+        histogram = partial(Histogram, registry=registry, buckets=_DURATION_BUCKETS_S)
+
+        self.rpc_seconds = histogram("segue_catalog_rpc_seconds", "Duration of gRPC calls.", ("method", "code"))
+        self._etcd_seconds = histogram(
+            "segue_catalog_etcd_seconds", "Duration of requests to etcd.", ("operation", "answered")
         )
-        self._etcd = Histogram(
-            "segue_catalog_etcd_seconds",
-            "Duration of requests to etcd",
-            ("operation", "answered"),
-            registry=registry,
-            buckets=_SECONDS,
-        )
-        self._store = Histogram(
+        self._store_seconds = histogram(
             "segue_catalog_store_seconds",
-            "Duration of requests to the object store, waiting for a thread included",
+            "Duration of requests to the object store, including the wait for a free thread.",
             ("operation", "answered"),
-            registry=registry,
-            buckets=_SECONDS,
         )
-        self._watch = Counter(
+        self.watch_events = counter(
             "segue_catalog_watch_events_total",
-            "What happened to the watch of the endpoints: snapshot, changes, lost, resumed",
+            "Events of the etcd watch on worker endpoints: snapshot, changes, lost or resumed.",
             ("event",),
-            registry=registry,
         )
-        self._conflicts = Counter(
-            "segue_catalog_conflicts_total",
-            "Chunks whose hash stands for other tokens than the caller's. Any is an alarm",
-            ("where",),
-            registry=registry,
-        )
-        self._unknown = Counter(
-            "segue_catalog_replicas_of_unknown_chunks_total",
-            "Chunks of replica updates that were left out because the chunk is no fact",
-            registry=registry,
-        )
-        self.watchers = Gauge(
-            "segue_catalog_endpoint_watchers", "Streams that follow the endpoint map", registry=registry
-        )
-        self._collected = Counter(
-            "segue_catalog_collected_total",
-            "What collections, purges and repairs removed, by reason",
-            ("reason",),
-            registry=registry,
-        )
-        self._collected_bytes = Counter(
-            "segue_catalog_collected_bytes_total", "Bytes of the objects they removed", registry=registry
-        )
-        self._unreadable = Counter(
-            "segue_catalog_unreadable_decisions_total",
-            "Sealed batches of decisions that were missing or damaged when they were read",
-            registry=registry,
-        )
-        # Series exist from the start, or a first conflict would be no increase.
-        for where in ("publish", "lookup"):
-            self._conflicts.labels(where)
-
-    def rpc(self, method: str, code: str, seconds: float) -> None:
-        self._rpc.labels(method, code).observe(seconds)
-
-    def etcd(self, operation: str, seconds: float, answered: bool) -> None:
-        self._etcd.labels(operation, str(answered).lower()).observe(seconds)
-
-    def store(self, operation: str, seconds: float, answered: bool) -> None:
-        self._store.labels(operation, str(answered).lower()).observe(seconds)
-
-    def watch(self, event: str) -> None:
-        self._watch.labels(event).inc()
-
-    def conflict(self, where: str) -> None:
-        self._conflicts.labels(where).inc()
-
-    def unknown_replicas(self, count: int) -> None:
-        self._unknown.inc(count)
-
-    def collected(self, report: pb.CollectGarbageResponse | pb.PurgeResponse | pb.RepairResponse) -> None:
-        for item in report.collected:
-            self._collected.labels(pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()).inc()
-            if item.key:
-                self._collected_bytes.inc(item.bytes)
-
-    def unreadable_decisions(self) -> None:
-        self._unreadable.inc()
-
-    def export_watch_lag(self, lag_s: Callable[[], float]) -> None:
-        gauge = Gauge(
+        self.watch_lag = gauge(
             "segue_catalog_watch_lag_seconds",
-            "Time for which the endpoint map may have missed changes; 0 while the watch stands",
-            registry=self._registry,
+            "Time since the etcd watch on worker endpoints was disconnected, or 0 while it is connected.",
         )
-        gauge.set_function(lag_s)
+        self.endpoint_watchers = gauge("segue_catalog_endpoint_watchers", "Open WatchEndpoints streams.")
+        self.conflicts = counter(
+            "segue_catalog_conflicts_total",
+            "Chunks whose hash is recorded with different tokens than the caller's. Alert on any increase.",
+            ("where",),
+        )
+        self.unknown_replicas = counter(
+            "segue_catalog_replicas_of_unknown_chunks_total",
+            "Unpublished chunks for which replica updates were skipped.",
+        )
+        self._collected = counter(
+            "segue_catalog_collected_total", "Items removed by garbage collection, purge and repair.", ("reason",)
+        )
+        self._collected_bytes = counter("segue_catalog_collected_bytes_total", "Total size of deleted chunk objects.")
+        self.unreadable_decisions = counter(
+            "segue_catalog_unreadable_decisions_total", "Reads of decision batches that were missing or corrupt."
+        )
+        # Prometheus sees the first conflict as an increase only if the series already exists.
+        for operation in ("publish", "lookup"):
+            self.conflicts.labels(operation)
+
+    def observe_etcd(self, operation: str, seconds: float, answered: bool) -> None:
+        self._etcd_seconds.labels(operation, str(answered).lower()).observe(seconds)
+
+    def observe_store(self, operation: str, seconds: float, answered: bool) -> None:
+        self._store_seconds.labels(operation, str(answered).lower()).observe(seconds)
+
+    def count_collected(self, item: pb.Collected) -> None:
+        reason = pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()
+        self._collected.labels(reason).inc()
+        if item.key:
+            self._collected_bytes.inc(item.bytes)

@@ -1,27 +1,36 @@
-"""Run several awaitables at once under one owner."""
+"""Split work into batches and run it concurrently."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
 
-async def gather(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Results in order. The first failure cancels the rest and is raised as itself, not as a group."""
-    owner = asyncio.current_task()
-    assert owner is not None
-    cancellations = owner.cancelling()
+def batched(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    """Split `items` into consecutive slices of at most `size` items."""
+    return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+async def gather(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run coroutines concurrently and return their results in order.
+
+    Unlike `asyncio.gather`, the first failure cancels the other coroutines. Unlike a `TaskGroup`, that failure is
+    raised directly and not inside an exception group.
+    """
+    caller = asyncio.current_task()
+    assert caller is not None
+    cancellations = caller.cancelling()
     tasks: list[asyncio.Task[T]] = []
     try:
         async with asyncio.TaskGroup() as group:
-            tasks.extend(group.create_task(coroutine) for coroutine in work)
+            tasks.extend(group.create_task(coroutine) for coroutine in coroutines)
     except BaseExceptionGroup as failures:
-        # Python 3.11's TaskGroup cancels its owner when a task fails while it waits for the rest, and does not take
-        # that back: the owner would count as being cancelled for good. (A real cancellation is no group.)
-        while owner.cancelling() > cancellations:
-            owner.uncancel()
+        # In Python 3.11 a failing task makes the TaskGroup cancel the caller without undoing that afterwards, which
+        # breaks later timeouts. An outside cancellation is not raised as a group, so it does not get here.
+        while caller.cancelling() > cancellations:
+            caller.uncancel()
         raise failures.exceptions[0] from None
     return [task.result() for task in tasks]

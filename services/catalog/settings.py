@@ -1,88 +1,112 @@
-"""What the catalog can be told."""
+"""Catalog configuration."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import ClassVar, Self
+from typing import Annotated, ClassVar, Self
+from urllib.parse import urlsplit
 
 from pydantic import Field, SecretStr, field_validator, model_validator
 
-from libs.service.settings import HttpEndpoint, ServiceSettings
+from libs.s3.client import S3Config
+from libs.service.settings import Group, HttpEndpoint, ServiceSettings
+
+ETCD = Group("etcd")
+STORE = Group("Object store")
+GC = Group("Garbage collection")
 
 
 class CatalogSettings(ServiceSettings):
-    """The catalog: durable facts in etcd."""
+    """The catalog records KV cache chunks and registered workers in etcd."""
 
     service: ClassVar[str] = "catalog"
 
-    etcd_endpoint: str = Field(
-        "127.0.0.1:2379",
-        description="etcd's client address, HOST:PORT or a gRPC name such as dns:///etcd.default.svc:2379",
-    )
-    etcd_prefix: str = Field("segue/", description="Prefix of every key in etcd; ends in '/'; one cluster, one prefix")
-    etcd_user: str | None = Field(None, description="etcd user; unset: etcd without authentication")
-    etcd_password: SecretStr | None = Field(None, description="Password of etcd_user")
-    etcd_ca_file: Path | None = Field(
-        None, description="PEM certificates etcd's is verified against; unset: no TLS to etcd"
-    )
-    etcd_cert_file: Path | None = Field(None, description="PEM client certificate shown to etcd")
-    etcd_key_file: Path | None = Field(None, description="PEM private key of etcd_cert_file")
-    etcd_timeout_s: float = Field(
-        2.0, ge=0.05, le=60, description="Longest time, in seconds, one request to etcd may take before the call fails"
-    )
     lease_ttl_s: int = Field(
-        15, ge=2, le=3_600, description="Seconds a silent worker stays listed; workers learn it when they register"
+        15, ge=2, le=3_600, description="Seconds that a worker stays registered after its last keepalive."
     )
-    s3_endpoint: HttpEndpoint = Field(
-        "http://127.0.0.1:9000", description="Object store, as http://HOST:PORT or https://HOST:PORT"
+    startup_wait_s: float = Field(
+        30.0, ge=0, le=3_600, description="Seconds to wait for etcd and the object store at startup."
     )
-    s3_bucket: str = Field("segue", min_length=3, max_length=63, description="Bucket that holds the chunks")
-    s3_access_key: str = Field("", description="Access key of the object store")
-    s3_secret_key: SecretStr = Field(SecretStr(""), description="Secret key of the object store")
-    s3_region: str = Field("us-east-1", description="Region that requests are signed for")
-    s3_create_bucket: bool = Field(True, description="Create the bucket at start if it is missing")
-    s3_threads: int = Field(16, ge=1, le=256, description="Requests to the object store at once")
-    s3_timeout_s: float = Field(
-        3.0, ge=0.05, le=60, description="Longest silence, in seconds, of the object store before a call fails"
+
+    etcd_endpoint: Annotated[str, ETCD] = Field(
+        "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."
     )
-    gc_interval_s: float = Field(
-        3_600.0, ge=0, le=604_800, description="Seconds between collections of garbage; 0: only when one is asked for"
+    etcd_prefix: Annotated[str, ETCD] = Field(
+        "segue/", description="Prefix of all etcd keys, ending in '/'. Each cluster needs its own."
     )
-    gc_grace_s: float = Field(
+    etcd_user: Annotated[str | None, ETCD] = Field(None, description="User name, if etcd requires authentication.")
+    etcd_password: Annotated[SecretStr | None, ETCD] = Field(None, description="Password of etcd_user.")
+    etcd_ca_file: Annotated[Path | None, ETCD] = Field(
+        None, description="PEM file of the CA that signed etcd's certificate. Setting it enables TLS."
+    )
+    etcd_cert_file: Annotated[Path | None, ETCD] = Field(None, description="PEM client certificate for etcd.")
+    etcd_key_file: Annotated[Path | None, ETCD] = Field(None, description="PEM private key of etcd_cert_file.")
+    etcd_timeout_s: Annotated[float, ETCD] = Field(
+        2.0, ge=0.05, le=60, description="Timeout of each etcd request, in seconds."
+    )
+
+    s3_endpoint: Annotated[HttpEndpoint, STORE] = Field(
+        "http://127.0.0.1:9000", description="URL of the S3-compatible store, as http[s]://HOST:PORT."
+    )
+    s3_bucket: Annotated[str, STORE] = Field(
+        "segue", min_length=3, max_length=63, description="Bucket for KV cache chunks and routing decisions."
+    )
+    s3_access_key: Annotated[str, STORE] = Field("", description="S3 access key.")
+    s3_secret_key: Annotated[SecretStr, STORE] = Field(SecretStr(""), description="S3 secret key.")
+    s3_region: Annotated[str, STORE] = Field("us-east-1", description="Region used to sign S3 requests.")
+    s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
+    s3_threads: Annotated[int, STORE] = Field(16, ge=1, le=256, description="Maximum concurrent S3 requests.")
+    s3_timeout_s: Annotated[float, STORE] = Field(
+        3.0, ge=0.05, le=60, description="Connect and read timeout of S3 requests, in seconds."
+    )
+
+    gc_interval_s: Annotated[float, GC] = Field(
+        3_600.0, ge=0, le=604_800, description="Average seconds between automatic collections. 0 disables them."
+    )
+    gc_grace_s: Annotated[float, GC] = Field(
         3_600.0,
         ge=60,
         le=604_800,
-        description="Seconds between the end of an object's last fact and its deletion; longer than any restore",
+        description="Seconds before an unreferenced object is deleted. It must exceed the longest restore or upload.",
     )
-    gc_idle_days: int = Field(
-        30, ge=0, le=36_500, description="Days without use after which a chunk is collected; 0: never for that reason"
+    gc_idle_days: Annotated[int, GC] = Field(
+        30, ge=0, le=36_500, description="Days that an unused chunk is kept. 0 means no limit."
     )
-    gc_max_age_days: int = Field(
-        0, ge=0, le=36_500, description="Days after which a chunk is collected whether used or not; 0: never"
+    gc_max_age_days: Annotated[int, GC] = Field(
+        0, ge=0, le=36_500, description="Days after which a chunk is removed even if it is in use. 0 means no limit."
     )
-    gc_directory_days: int = Field(
+    gc_volume_days: Annotated[int, GC] = Field(
         7,
         ge=1,
         le=36_500,
-        description="Days after which replicas in a chunk directory that no worker claims are forgotten",
+        description="Days that the contents of an SSD volume stay recorded while no worker uses the volume.",
     )
-    decision_days: int = Field(7, ge=1, le=36_500, description="Days for which recorded decisions are kept")
-    startup_wait_s: float = Field(
-        30.0, ge=0, le=3_600, description="Seconds to wait at start for etcd and the object store before giving up"
-    )
+    decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
+
+    def s3_config(self) -> S3Config:
+        """Return the location and credentials of the bucket."""
+        url = urlsplit(self.s3_endpoint)
+        return S3Config(
+            endpoint=url.netloc,
+            bucket=self.s3_bucket,
+            access_key=self.s3_access_key,
+            secret_key=self.s3_secret_key.get_secret_value(),
+            secure=url.scheme == "https",
+            region=self.s3_region,
+        )
 
     @field_validator("etcd_prefix")
     @classmethod
-    def _prefix_is_a_folder(cls, value: str) -> str:
+    def _check_prefix(cls, value: str) -> str:
         if not value.endswith("/") or not value.isascii() or not value.isprintable():
             raise ValueError("expected printable ASCII that ends in '/', such as segue/")
         return value
 
     @model_validator(mode="after")
-    def _pairs_are_whole(self) -> Self:
-        for one, other in (("etcd_user", "etcd_password"), ("etcd_cert_file", "etcd_key_file")):
-            if (getattr(self, one) is None) != (getattr(self, other) is None):
-                raise ValueError(f"{one} and {other} belong together: set both or neither")
+    def _check_credentials(self) -> Self:
+        for first, second in (("etcd_user", "etcd_password"), ("etcd_cert_file", "etcd_key_file")):
+            if (getattr(self, first) is None) != (getattr(self, second) is None):
+                raise ValueError(f"only one of {first} and {second} is set: set both or neither")
         if self.etcd_cert_file is not None and self.etcd_ca_file is None:
-            raise ValueError("etcd_cert_file is set without etcd_ca_file: set it too, for TLS")
+            raise ValueError("etcd_cert_file requires TLS: set etcd_ca_file too")
         return self

@@ -1,11 +1,8 @@
-"""A thin etcd v3 client on generated stubs: transactions, leases, one channel, no hidden retries.
+"""An etcd v3 client for transactions, scans and leases.
 
-Every call has a deadline and either returns what etcd committed or raises an `EtcdError`. A failed write is never
-repeated here: after a lost reply only a new read can tell whether it was committed, and only the caller knows what that
-means. Reads have no such problem but fail fast too, because the catalog's own callers hold a budget and a plan B.
-
-The one thing repeated is a request that etcd rejected for a stale token *before* executing it: the client authenticates
-again and sends it once more.
+Every call has a deadline and raises an `EtcdError` on failure. The client does not retry. A write whose response was
+lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception is
+a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
 """
 
 from __future__ import annotations
@@ -14,51 +11,52 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 import grpc
-import grpc.aio
 from aetcd import rpc
 
-from services.catalog.etcd import fast_reads, transaction
-from services.catalog.etcd.errors import EtcdUnavailableError, token_is_stale, typed
+from services.catalog.etcd.errors import EtcdUnavailableError, from_rpc_error, token_is_stale
 from services.catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
+    Get,
     GetRange,
     KeyValue,
     Operation,
-    Outcome,
     Read,
+    TxnResult,
+    build_request,
+    parse_response,
     prefix_end,
 )
-from services.catalog.parallel import gather
+from services.catalog.parallel import batched, gather
 
-# A page of chunk facts, about 0.7 KB each, is taken apart in a few milliseconds: look-ups are answered in between.
-SCAN_PAGE = 250
+# Parsing a page of chunk records (about 0.7 kB each) blocks the event loop for a few milliseconds.
+SCAN_PAGE_SIZE = 250
 
-# What a stream's read() answers at its end; grpc's type stubs do not know it.
+# grpc's type stubs omit the value that `read()` returns at the end of a stream.
 END_OF_STREAM: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 
 _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
-    # Redial 0.1 s after a loss, at most 1 s apart: gRPC's own defaults (1 s growing to 120 s) outlast any outage.
+    # gRPC's default reconnect backoff grows to 120 s, which would prolong every outage.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # Despite its name the time one connection attempt is given; 100 ms would not survive a lost SYN.
-    ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Finds a silently dead connection under an idle watch. etcd allows pings every 5 s, and only while a call is open.
+    # Despite its name, this option is the timeout of one connection attempt.
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Pings detect a dead connection under an idle watch. etcd allows one every 5 s, and only during a call.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", 64 << 20),
-    # Two clients in one process must not share a connection, or one's loss is the other's.
+    # Each client gets its own connection, so that clients in one process fail independently.
     ("grpc.use_local_subchannel_pool", 1),
 )
 
 
 @dataclass(frozen=True)
 class Tls:
-    """PEM bytes. `certificate` and `key` only where etcd asks for client certificates."""
+    """PEM-encoded TLS material. `certificate` and `key` are needed only if etcd requires client certificates."""
 
     ca: bytes
     certificate: bytes | None = None
@@ -67,39 +65,38 @@ class Tls:
 
 @dataclass(frozen=True)
 class Login:
+    """Credentials for etcd's password authentication."""
+
     user: str
     password: str = field(repr=False)
 
 
-class Observer(Protocol):
-    """Told about every call: (operation, seconds, whether etcd answered)."""
-
-    def __call__(self, operation: str, seconds: float, answered: bool) -> None: ...
-
-
 @dataclass(frozen=True)
-class Reads:
-    """What several reads found, in their order, and the oldest revision among the transactions that read it."""
+class ReadResult:
+    """The result of `EtcdClient.read`.
 
-    found: tuple[tuple[KeyValue, ...], ...]
+    Attributes:
+        reads: The keys returned by each read, in request order.
+        revision: The oldest revision among the transactions used.
+    """
+
+    reads: tuple[tuple[KeyValue, ...], ...]
     revision: int
 
-
-@dataclass(frozen=True)
-class Fetched:
-    """values: of each key, None where there is none; pairs: (key, value) of all under each prefix; revision: the oldest
-    among the transactions that read it."""
-
-    values: list[bytes | None]
-    pairs: list[list[tuple[bytes, bytes]]]
-    revision: int
+    def by_key(self) -> dict[bytes, KeyValue]:
+        """Index everything that was found by its key."""
+        return {kv.key: kv for kvs in self.reads for kv in kvs}
 
 
 class EtcdClient:
-    """Owner of one channel to one etcd cluster. Create it inside the event loop; close it with `close()`.
+    """A connection to one etcd cluster. Create it inside the event loop and call `close` when done.
 
-    endpoint: host:port, or a gRPC name such as `dns:///etcd.default.svc:2379` that resolves to several members, over
-    which gRPC then fails over. timeout_s: deadline of every single call.
+    Args:
+        endpoint: `host:port`, or a gRPC name such as `dns:///etcd.default.svc:2379` to fail over between members.
+        timeout_s: Deadline of each request.
+        tls: Enables TLS.
+        login: Enables password authentication.
+        observe: Called after each request with the operation, its duration in seconds and whether etcd responded.
     """
 
     def __init__(
@@ -109,24 +106,20 @@ class EtcdClient:
         timeout_s: float = 2.0,
         tls: Tls | None = None,
         login: Login | None = None,
-        observe: Observer | None = None,
+        observe: Callable[[str, float, bool], None] | None = None,
     ) -> None:
         self.endpoint = endpoint
         self.timeout_s = timeout_s
         self._login = login
         self._token: str | None = None
         self._token_lock = asyncio.Lock()
-        self._observe: Observer = observe or (lambda operation, seconds, answered: None)
+        self._observe = observe
         if tls is None:
             self._channel = grpc.aio.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
         else:
             credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
             self._channel = grpc.aio.secure_channel(endpoint, credentials, options=_CHANNEL_OPTIONS)
         self._kv = rpc.KVStub(self._channel)
-        # For requests that are serialized already.
-        self._raw_transaction = self._channel.unary_unary(
-            "/etcdserverpb.KV/Txn", request_serializer=None, response_deserializer=rpc.TxnResponse.FromString
-        )
         self._lease = rpc.LeaseStub(self._channel)
         self._auth = rpc.AuthStub(self._channel)
         self._watch = rpc.WatchStub(self._channel)
@@ -140,120 +133,126 @@ class EtcdClient:
         compare: Sequence[Comparison] = (),
         success: Sequence[Operation] = (),
         failure: Sequence[Operation] = (),
-    ) -> Outcome:
-        """One atomic, linearizable transaction. ValueError if over MAX_OPERATIONS; EtcdError as etcd says."""
-        request = transaction.request(tuple(compare), tuple(success), tuple(failure))
-        return transaction.outcome(await self._call("transaction", self._kv.Txn, request))
+    ) -> TxnResult:
+        """Atomically run `success` if every comparison holds, and `failure` otherwise.
 
-    async def read(self, reads: Sequence[Read]) -> Reads:
-        """Any number of reads, in parallel transactions of at most MAX_OPERATIONS (so not one snapshot of all)."""
-        # No reads at all still ask once: the revision is part of the answer.
-        blocks = [reads[i : i + MAX_OPERATIONS] for i in range(0, len(reads), MAX_OPERATIONS)] or [()]
-        outcomes = await gather(self.transact(success=block) for block in blocks)
-        found = tuple(read for outcome in outcomes for read in outcome.reads)
-        return Reads(found, min(outcome.revision for outcome in outcomes))
+        Raises:
+            ValueError: If a list is longer than `MAX_OPERATIONS`.
+        """
+        request = build_request(compare, success, failure)
+        return parse_response(await self._call("transaction", self._kv.Txn, request))
 
-    async def fetch(self, keys: Sequence[bytes], prefixes: Sequence[bytes] = ()) -> Fetched:
-        """As `read` with a Get for each key and a GetPrefix for each prefix, at a fraction of the cost."""
-        asked: list[tuple[Sequence[bytes], Sequence[bytes]]] = []
-        for i in range(0, max(len(keys) + len(prefixes), 1), MAX_OPERATIONS):
-            low = max(0, i - len(keys))
-            high = max(0, i + MAX_OPERATIONS - len(keys))
-            asked.append((keys[i : i + MAX_OPERATIONS], prefixes[low:high]))
-        calls = [self._call("transaction", self._raw_transaction, fast_reads.request(*block)) for block in asked]
-        replies = [await calls[0]] if len(calls) == 1 else await gather(calls)
-        values: list[bytes | None] = []
-        pairs: list[list[tuple[bytes, bytes]]] = []
-        for (block, _), reply in zip(asked, replies, strict=True):
-            values += fast_reads.values(reply, len(block))
-            pairs += fast_reads.pairs(reply, len(block))
-        return Fetched(values, pairs, min(int(reply.header.revision) for reply in replies))
+    async def revision(self) -> int:
+        """Return etcd's current revision."""
+        return (await self.transact()).revision
+
+    async def get(self, key: bytes) -> KeyValue | None:
+        """Read one key, or return `None` if it does not exist."""
+        return (await self.read([Get(key)])).by_key().get(key)
+
+    async def read(self, reads: Sequence[Read]) -> ReadResult:
+        """Run any number of reads in one round trip.
+
+        More than `MAX_OPERATIONS` reads are split into parallel transactions, which may see different revisions.
+        """
+        if len(reads) <= MAX_OPERATIONS:
+            results = [await self.transact(success=reads)]
+        else:
+            results = await gather(self.transact(success=batch) for batch in batched(reads, MAX_OPERATIONS))
+        found = tuple(kvs for result in results for kvs in result.reads)
+        return ReadResult(found, min(result.revision for result in results))
 
     async def scan(
-        self, prefix: bytes, *, at_revision: int = 0, after: bytes = b"", page: int = SCAN_PAGE
+        self, prefix: bytes, *, at_revision: int = 0, page_size: int = SCAN_PAGE_SIZE
     ) -> AsyncGenerator[tuple[KeyValue, ...]]:
-        """Every key that starts with `prefix` and is above `after`, ascending, in pages (none of them empty).
+        """Yield all keys under `prefix` in ascending order, in non-empty pages.
 
-        at_revision: one snapshot of all; 0 = each page as it is when it is read.
+        With `at_revision` the pages form one consistent snapshot. Without it, each is read at the latest revision.
+
+        Raises:
+            EtcdCompactedError: If `at_revision` is compacted before the scan ends.
         """
-        end = prefix_end(prefix)
-        start = after + b"\0" if after else prefix
+        start, end = prefix, prefix_end(prefix)
         while True:
-            outcome = await self.transact(success=(GetRange(start, end, page, at_revision=at_revision),))
-            (found,) = outcome.reads
-            if found:
-                yield found
-            if len(found) < page:
+            (page,) = (await self.read([GetRange(start, end, page_size, at_revision=at_revision)])).reads
+            if page:
+                yield page
+            if len(page) < page_size:
                 return
-            start = found[-1].key + b"\0"
+            start = page[-1].key + b"\0"
 
     async def grant_lease(self, ttl_s: int) -> tuple[int, int]:
-        """(lease id, granted time to live in s: etcd has a floor, 2 s with its default election timeout)."""
-        reply = await self._call("grant lease", self._lease.LeaseGrant, rpc.LeaseGrantRequest(TTL=ttl_s))
-        return int(reply.ID), int(reply.TTL)
+        """Create a lease and return its id and its lifetime in seconds, which etcd may raise to its minimum."""
+        response = await self._call("grant lease", self._lease.LeaseGrant, rpc.LeaseGrantRequest(TTL=ttl_s))
+        return int(response.ID), int(response.TTL)
 
     async def extend_lease(self, lease: int) -> int:
-        """Time to live in s; 0 = the lease has expired."""
-        reply = await self._call("extend lease", self._extend_once, rpc.LeaseKeepAliveRequest(ID=lease))
-        return max(0, int(reply.TTL))
+        """Renew a lease and return its lifetime in seconds, or 0 if it has already expired."""
+        response = await self._call("extend lease", self._keep_alive_once, rpc.LeaseKeepAliveRequest(ID=lease))
+        return max(0, int(response.TTL))
 
     async def revoke_lease(self, lease: int) -> None:
-        """Deletes the lease's keys with it. EtcdLeaseError if there is none."""
+        """Delete a lease and its keys.
+
+        Raises:
+            EtcdLeaseError: If the lease does not exist.
+        """
         await self._call("revoke lease", self._lease.LeaseRevoke, rpc.LeaseRevokeRequest(ID=lease))
 
     async def open_watch(self) -> Any:
-        """A bare Watch stream, for `watch.py`. Cancelled by etcd when the member loses its leader."""
-        metadata = (*await self._metadata(), ("hasleader", "true"))
+        """Open a raw Watch stream for `watch_prefix`. etcd cancels it if the member loses its leader."""
+        metadata = (*await self._auth_metadata(), ("hasleader", "true"))
         return self._watch.Watch(metadata=metadata)
 
     def forget_token(self) -> None:
-        """The next call authenticates again. For streams, whose rejection surfaces outside `_call`."""
+        """Make the next request log in again."""
         self._token = None
 
-    async def _extend_once(self, request: Any, *, timeout: float, metadata: Any) -> Any:
-        """etcd has keepalive only as a stream: one request, one reply, end."""
+    async def _keep_alive_once(self, request: Any, *, timeout: float, metadata: Any) -> Any:
+        """Use etcd's streaming LeaseKeepAlive method like a unary call."""
         call = self._lease.LeaseKeepAlive(timeout=timeout, metadata=metadata)
         try:
             await call.write(request)
-            reply = await call.read()
-        except asyncio.InvalidStateError:  # the stream ended before the write: its status says why
-            reply = END_OF_STREAM
+            response = await call.read()
+        except asyncio.InvalidStateError:  # The stream ended before the write.
+            response = END_OF_STREAM
         finally:
             call.cancel()
-        if reply is END_OF_STREAM:
+        if response is END_OF_STREAM:
             raise EtcdUnavailableError(self.endpoint, f"lease stream ended: {await call.code()} {await call.details()}")
-        return reply
+        return response
 
     async def _call(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
-        began = time.monotonic()
+        started = time.monotonic()
         answered = True
         try:
             try:
-                return await method(request, timeout=self.timeout_s, metadata=await self._metadata())
+                return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
             except grpc.aio.AioRpcError as error:
                 if self._login is None or not token_is_stale(error):
                     raise
             self.forget_token()
-            return await method(request, timeout=self.timeout_s, metadata=await self._metadata())
+            return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
         except grpc.aio.AioRpcError as error:
-            failure = typed(error, self.endpoint)
+            failure = from_rpc_error(error, self.endpoint)
             answered = not isinstance(failure, EtcdUnavailableError)
             raise failure from None
         except EtcdUnavailableError:
             answered = False
             raise
         finally:
-            self._observe(operation, time.monotonic() - began, answered)
+            if self._observe is not None:
+                self._observe(operation, time.monotonic() - started, answered)
 
-    async def _metadata(self) -> tuple[tuple[str, str], ...]:
+    async def _auth_metadata(self) -> tuple[tuple[str, str], ...]:
         if self._login is None:
             return ()
         async with self._token_lock:
             if self._token is None:
                 request = rpc.AuthenticateRequest(name=self._login.user, password=self._login.password)
                 try:
-                    reply = await self._auth.Authenticate(request, timeout=self.timeout_s)
+                    response = await self._auth.Authenticate(request, timeout=self.timeout_s)
                 except grpc.aio.AioRpcError as error:
-                    raise typed(error, self.endpoint) from None
-                self._token = str(reply.token)
+                    raise from_rpc_error(error, self.endpoint) from None
+                self._token = str(response.token)
             return (("token", self._token),)

@@ -1,68 +1,73 @@
-"""What can go wrong between the catalog and etcd, by what a caller can do about it."""
+"""Translate etcd's gRPC errors into exceptions that tell the caller whether a retry can help."""
 
 from __future__ import annotations
 
 import grpc
-import grpc.aio
+
+# etcd reports these conditions as INVALID_ARGUMENT, so only the message identifies them
+# (api/v3rpc/rpctypes/error.go in etcd 3.4 and 3.5).
+_DENIED_MESSAGES = ("user name is empty", "invalid user ID or password", "authentication is not enabled")
+_STALE_TOKEN_MESSAGES = ("invalid auth token", "revision of auth store is old")
+
+_DENIED_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+_TRANSIENT_CODES = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.CANCELLED,
+    grpc.StatusCode.INTERNAL,  # A server that is shutting down resets its HTTP/2 streams.
+    grpc.StatusCode.RESOURCE_EXHAUSTED,  # etcd uses this code for "too many requests".
+)
 
 
 class EtcdError(RuntimeError):
-    """etcd refused or failed a request in a way that waiting will not mend."""
+    """A request to etcd failed."""
 
 
 class EtcdUnavailableError(EtcdError):
-    """etcd did not answer in time, or has no leader. Whether a write was committed is unknown: re-read."""
+    """etcd did not respond in time or has no leader. A write may or may not have been committed."""
 
     def __init__(self, endpoint: str, reason: str) -> None:
-        self.endpoint, self.reason = endpoint, reason
-        super().__init__(f"etcd at {endpoint} is unavailable ({reason}): check that it runs and can be reached")
+        super().__init__(f"etcd at {endpoint} is unavailable ({reason}): check that it is running and reachable")
 
 
 class EtcdDeniedError(EtcdError):
-    """User, password, role or certificate are not accepted."""
+    """etcd rejected the credentials, or the user lacks permission."""
 
     def __init__(self, endpoint: str, reason: str) -> None:
-        self.endpoint, self.reason = endpoint, reason
         super().__init__(f"etcd at {endpoint} denies access ({reason}): check the etcd user, password and role")
 
 
 class EtcdFullError(EtcdError):
-    """etcd's space quota is used up; it takes no writes."""
+    """etcd has reached its space quota and rejects writes."""
 
     def __init__(self, endpoint: str, reason: str) -> None:
-        self.endpoint, self.reason = endpoint, reason
         super().__init__(
-            f"etcd at {endpoint} is full ({reason}): compact, defragment, disarm the alarm or raise its quota"
+            f"etcd at {endpoint} is full ({reason}): compact, defragment and disarm the alarm, or raise its quota"
         )
 
 
 class EtcdLeaseError(EtcdError):
-    """The lease does not exist (any more)."""
+    """The lease does not exist."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"lease expired or revoked ({reason}): register again with the epoch")
+        super().__init__(f"etcd lease expired or was revoked ({reason}): request a new lease")
 
 
 class EtcdCompactedError(EtcdError):
-    """The revision asked for is no longer kept."""
+    """The requested revision has been compacted."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"etcd no longer keeps the revision that was being read ({reason}): read the newest")
-
-
-# etcd answers these texts under INVALID_ARGUMENT (api/v3rpc/rpctypes/error.go of etcd 3.4 and 3.5).
-_DENIED_TEXTS = ("user name is empty", "invalid user ID or password", "authentication is not enabled")
-# The token, not the user, is at fault: authenticating again helps, and the request was not executed.
-_STALE_TOKEN_TEXTS = ("invalid auth token", "revision of auth store is old")
+        super().__init__(f"etcd has compacted the revision being read ({reason}): read again at the latest revision")
 
 
 def token_is_stale(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether etcd rejected the auth token without executing the request."""
     details = error.details() or ""
-    return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _STALE_TOKEN_TEXTS)
+    return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _STALE_TOKEN_MESSAGES)
 
 
-def typed(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
-    """The error of this module that says what `error` means."""
+def from_rpc_error(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
+    """Return the most specific `EtcdError` for a failed call to `endpoint`."""
     code, details = error.code(), error.details() or ""
     reason = f"{code.name}: {details}"
     if "space exceeded" in details:
@@ -71,17 +76,8 @@ def typed(error: grpc.aio.AioRpcError, endpoint: str) -> EtcdError:
         return EtcdLeaseError(reason)
     if "has been compacted" in details:
         return EtcdCompactedError(reason)
-    denied = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
-    if code in denied or any(text in details for text in _DENIED_TEXTS):
+    if code in _DENIED_CODES or any(text in details for text in _DENIED_MESSAGES):
         return EtcdDeniedError(endpoint, reason)
-    # INTERNAL is how HTTP/2 resets of a dying server surface; RESOURCE_EXHAUSTED is `too many requests`.
-    passing = (
-        grpc.StatusCode.UNAVAILABLE,
-        grpc.StatusCode.DEADLINE_EXCEEDED,
-        grpc.StatusCode.INTERNAL,
-        grpc.StatusCode.CANCELLED,
-        grpc.StatusCode.RESOURCE_EXHAUSTED,
-    )
-    if code in passing:
+    if code in _TRANSIENT_CODES:
         return EtcdUnavailableError(endpoint, reason)
     return EtcdError(f"etcd at {endpoint} failed: {reason}")

@@ -1,22 +1,24 @@
-"""Typed operations of an etcd transaction, and their translation to and from the generated messages.
+"""Typed comparisons and operations for etcd transactions, and their conversion to and from etcd's messages.
 
-A transaction is a list of comparisons and two lists of operations. etcd takes at most 128 of each; the catalog keeps to
-`MAX_OPERATIONS`, which leaves room for an operator's lower `--max-txn-ops`.
+A transaction atomically evaluates its comparisons, then runs its `success` operations if all of them hold and its
+`failure` operations otherwise. Each transaction that writes increments etcd's global revision.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from aetcd import rpc
 
 MAX_OPERATIONS = 100
+"""Maximum length of each list in a transaction. It leaves a margin below etcd's default `--max-txn-ops` of 128."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """One key as read. Revisions count etcd's transactions."""
+    """A stored key, with the revisions of its creation and last write, and its lease id (0 if it has none)."""
 
     key: bytes
     value: bytes
@@ -27,22 +29,21 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class Get:
+    """Read one key."""
+
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class GetPrefix:
-    """Every key that starts with `prefix`, ascending."""
+    """Read all keys that start with `prefix`, in ascending order."""
 
     prefix: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class GetRange:
-    """At most `limit` keys k with `start` <= k < `end`, ascending unless told otherwise.
-
-    at_revision: as they were then (an error once etcd has compacted it); 0 = now.
-    """
+    """Read up to `limit` keys in `[start, end)`, at the latest revision unless `at_revision` is set."""
 
     start: bytes
     end: bytes
@@ -53,40 +54,50 @@ class GetRange:
 
 @dataclass(frozen=True, slots=True)
 class Put:
+    """Write one key. If `lease` is set, etcd deletes the key when that lease expires."""
+
     key: bytes
     value: bytes
     lease: int = 0
-    """0 = kept for ever."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
+    """Delete one key if it exists."""
+
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class DeletePrefix:
-    """Every key that starts with `prefix`."""
+    """Delete all keys that start with `prefix`."""
 
     prefix: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Unchanged:
-    """The key's last write was at `mod_revision`; 0 = the key does not exist."""
+    """Holds if the key was last written at `mod_revision`. Revision 0 means that the key must not exist."""
 
     key: bytes
     mod_revision: int
 
+    @classmethod
+    def since_read(cls, key: bytes, stored: KeyValue | None) -> Unchanged:
+        """Require `key` to be as it was read, where `None` means that it was absent."""
+        return cls(key, stored.mod_revision if stored else 0)
+
 
 @dataclass(frozen=True, slots=True)
 class Exists:
+    """Holds if the key exists."""
+
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class UnchangedSince:
-    """No key that starts with `prefix` was written after `revision`. (Deletions do not show.)"""
+class PrefixUnchanged:
+    """Holds if no key under `prefix` was written after `revision`. It does not detect deletions."""
 
     prefix: bytes
     revision: int
@@ -94,12 +105,18 @@ class UnchangedSince:
 
 Read = Get | GetPrefix | GetRange
 Operation = Read | Put | Delete | DeletePrefix
-Comparison = Unchanged | Exists | UnchangedSince
+Comparison = Unchanged | Exists | PrefixUnchanged
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """A committed transaction: which branch ran, and what each of its operations read (writes read nothing)."""
+class TxnResult:
+    """The result of a transaction.
+
+    Attributes:
+        succeeded: Whether all comparisons held.
+        revision: etcd's revision after the transaction.
+        reads: The keys returned by each operation that ran. The entry of a write is empty.
+    """
 
     succeeded: bool
     revision: int
@@ -107,74 +124,81 @@ class Outcome:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after every key with that prefix. Raises ValueError for a prefix that has none."""
-    for i in range(len(prefix) - 1, -1, -1):
-        if prefix[i] < 0xFF:
-            return prefix[:i] + bytes([prefix[i] + 1])
-    raise ValueError(f"prefix {prefix!r} has no end")
+    """Return the exclusive end of the range of keys that start with `prefix`.
+
+    Raises:
+        ValueError: If the prefix is empty or consists only of 0xFF bytes.
+    """
+    stem = prefix.rstrip(b"\xff")
+    if not stem:
+        raise ValueError(f"prefix {prefix!r} has no end")
+    return stem[:-1] + bytes([stem[-1] + 1])
 
 
-def key_value(kv: Any) -> KeyValue:
+def build_request(compare: Sequence[Comparison], success: Sequence[Operation], failure: Sequence[Operation]) -> Any:
+    """Build an `etcdserverpb.TxnRequest`.
+
+    Raises:
+        ValueError: If a list is longer than `MAX_OPERATIONS`.
+    """
+    longest = max(len(compare), len(success), len(failure))
+    if longest > MAX_OPERATIONS:
+        raise ValueError(f"{longest} operations exceed the limit of {MAX_OPERATIONS}: split the transaction")
+    request = rpc.TxnRequest(compare=[_build_comparison(comparison) for comparison in compare])
+    for operation in success:
+        _fill_operation(request.success.add(), operation)
+    for operation in failure:
+        _fill_operation(request.failure.add(), operation)
+    return request
+
+
+def parse_response(response: Any) -> TxnResult:
+    """Convert an `etcdserverpb.TxnResponse`."""
+    reads = tuple(tuple(map(parse_key_value, result.response_range.kvs)) for result in response.responses)
+    return TxnResult(response.succeeded, response.header.revision, reads)
+
+
+def parse_key_value(kv: Any) -> KeyValue:
+    """Convert an `mvccpb.KeyValue`."""
     return KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
-def request(compare: tuple[Comparison, ...], success: tuple[Operation, ...], failure: tuple[Operation, ...]) -> Any:
-    """An etcdserverpb.TxnRequest. Raises ValueError over MAX_OPERATIONS in any of the three lists."""
-    longest = max(len(compare), len(success), len(failure))
-    if longest > MAX_OPERATIONS:
-        raise ValueError(f"{longest} operations in one transaction; at most {MAX_OPERATIONS}: split it")
-    return rpc.TxnRequest(
-        compare=[_comparison(c) for c in compare],
-        success=[_operation(o) for o in success],
-        failure=[_operation(o) for o in failure],
-    )
+def _build_comparison(comparison: Comparison) -> Any:
+    match comparison:
+        case Unchanged(key, mod_revision):
+            return rpc.Compare(result=rpc.Compare.EQUAL, target=rpc.Compare.MOD, key=key, mod_revision=mod_revision)
+        case Exists(key):
+            return rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=key, create_revision=0)
+        case PrefixUnchanged(prefix, revision):
+            return rpc.Compare(
+                result=rpc.Compare.LESS,
+                target=rpc.Compare.MOD,
+                key=prefix,
+                range_end=prefix_end(prefix),
+                mod_revision=revision + 1,
+            )
 
 
-def outcome(reply: Any) -> Outcome:
-    reads = tuple(
-        tuple(key_value(kv) for kv in response.response_range.kvs) if response.HasField("response_range") else ()
-        for response in reply.responses
-    )
-    return Outcome(reply.succeeded, reply.header.revision, reads)
-
-
-def _comparison(comparison: Comparison) -> Any:
-    if isinstance(comparison, Unchanged):
-        return rpc.Compare(
-            result=rpc.Compare.EQUAL, target=rpc.Compare.MOD, key=comparison.key, mod_revision=comparison.mod_revision
-        )
-    if isinstance(comparison, UnchangedSince):
-        return rpc.Compare(
-            result=rpc.Compare.LESS,
-            target=rpc.Compare.MOD,
-            key=comparison.prefix,
-            range_end=prefix_end(comparison.prefix),
-            mod_revision=comparison.revision + 1,
-        )
-    return rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=comparison.key, create_revision=0)
-
-
-def _operation(operation: Operation) -> Any:
+def _fill_operation(message: Any, operation: Operation) -> None:
+    """Fill a `RequestOp` in place, which avoids copying the hundreds of messages of a long lookup."""
     match operation:
         case Get(key):
-            return rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
+            message.request_range.key = key
         case GetPrefix(prefix):
-            return rpc.RequestOp(request_range=rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix)))
+            message.request_range.key = prefix
+            message.request_range.range_end = prefix_end(prefix)
         case GetRange(start, end, limit, descending, at_revision):
-            order = rpc.RangeRequest.DESCEND if descending else rpc.RangeRequest.NONE
-            return rpc.RequestOp(
-                request_range=rpc.RangeRequest(
-                    key=start,
-                    range_end=end,
-                    limit=limit,
-                    revision=at_revision,
-                    sort_order=order,
-                    sort_target=rpc.RangeRequest.KEY,
-                )
-            )
+            message.request_range.key = start
+            message.request_range.range_end = end
+            message.request_range.limit = limit
+            message.request_range.revision = at_revision
+            message.request_range.sort_order = rpc.RangeRequest.DESCEND if descending else rpc.RangeRequest.NONE
         case Put(key, value, lease):
-            return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
+            message.request_put.key = key
+            message.request_put.value = value
+            message.request_put.lease = lease
         case Delete(key):
-            return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
+            message.request_delete_range.key = key
         case DeletePrefix(prefix):
-            return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix)))
+            message.request_delete_range.key = prefix
+            message.request_delete_range.range_end = prefix_end(prefix)

@@ -1,47 +1,43 @@
-"""A watch of one key prefix that misses nothing.
+"""List and watch a key prefix in etcd without missing a change, like a Kubernetes informer.
 
-The stream is a snapshot of the prefix, then every later change in etcd's order. It survives lost connections, killed
-servers and compaction; its consumer never has to ask whether it missed something:
-
-- It always starts from a listing at a known revision R and asks for changes from R + 1, so nothing can fall between
-  "list" and "watch", however long the stream takes to be created.
-- After a loss it resumes at the `mod_revision` of the last event it handed out, plus one. Never at a reply's header
-  revision: replies that catch up on history carry a newer header than the events in them.
-- If etcd no longer has that revision (compaction), or the `created` reply says that etcd stands at an *older* revision
-  than the listing (restored from a backup: it would otherwise wait silently for a future that never comes), it lists
-  again and hands out a new snapshot, which replaces everything.
-- Reconnects pause with full jitter.
-
-etcd keeps all events of one revision in one reply, so a batch is always whole transactions.
+- The watch starts at the revision after the listing, so no change can fall between the two.
+- After a disconnect it resumes after the last event delivered. The response header's revision cannot be used for
+  this, because it is ahead of the events while etcd replays history.
+- It lists again if etcd has compacted the revision that it needs.
+- It also lists again if etcd's revision went backwards after a restore from a backup. etcd would otherwise accept
+  the watch and stay silent until its revision caught up.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+import random
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Any
 
-import grpc.aio
+import grpc
 from aetcd import rpc
 
-from services.catalog.etcd.backoff import Backoff
+from libs.backoff import Backoff
 from services.catalog.etcd.client import END_OF_STREAM, EtcdClient
-from services.catalog.etcd.errors import EtcdError, EtcdUnavailableError, token_is_stale, typed
-from services.catalog.etcd.transaction import GetPrefix, KeyValue, key_value, prefix_end
+from services.catalog.etcd.errors import EtcdError, EtcdUnavailableError, from_rpc_error, token_is_stale
+from services.catalog.etcd.transaction import GetPrefix, KeyValue, parse_key_value, prefix_end
+
+_RECONNECT_BACKOFF = Backoff(initial_s=0.1, max_s=1.0, jitter=0.95)
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Everything under the prefix at `revision`; replaces what came before."""
+    """All keys under the prefix at `revision`. A snapshot replaces all earlier state."""
 
-    found: tuple[KeyValue, ...]
+    kvs: tuple[KeyValue, ...]
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Key → its new state, or None where it was deleted, in etcd's order; complete up to `revision`."""
+    """The writes of whole transactions up to `revision`, in order. A deleted key is paired with `None`."""
 
     events: tuple[tuple[bytes, KeyValue | None], ...]
     revision: int
@@ -49,88 +45,88 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The stream is down; it will be resumed. Facts already handed out may be stale from now on."""
+    """The watch is disconnected, so the consumer's state may be stale until `Resumed`."""
 
     error: EtcdError
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The stream is up again (or for the first time)."""
+    """The watch is connected, either for the first time or again."""
 
 
 WatchEvent = Snapshot | Changes | Lost | Resumed
 
 
-async def watch_prefix(
-    client: EtcdClient, prefix: bytes, *, backoff: Callable[[], Backoff] = Backoff
-) -> AsyncGenerator[WatchEvent]:
-    """Endless; ends only by cancellation (close it with `contextlib.aclosing`)."""
-    pauses = backoff()
-    next_revision: int | None = None
+async def watch_prefix(client: EtcdClient, prefix: bytes) -> AsyncGenerator[WatchEvent]:
+    """Yield a snapshot of `prefix` and then every change, forever. Use it with `contextlib.aclosing`."""
+    failures = 0
+    next_revision: int | None = None  # None means that the prefix must be listed.
     while True:
+        if failures:
+            await asyncio.sleep(_RECONNECT_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
         try:
             if next_revision is None:
-                listing = await client.transact(success=(GetPrefix(prefix),))
+                listing = await client.read([GetPrefix(prefix)])
                 next_revision = listing.revision + 1
                 yield Snapshot(listing.reads[0], listing.revision)
             call = await client.open_watch()
             compacted = False
             try:
-                created = await _create(client, call, prefix, next_revision)
-                if created is None or created + 1 < next_revision:
-                    # A member that merely lags behind the one that answered the listing catches up within the pause.
+                server_revision = await _create_watch(client, call, prefix, next_revision)
+                if server_revision is None or server_revision + 1 < next_revision:
+                    # The backoff gives a member that only lags behind its peers time to catch up.
                     next_revision = None
-                    await pauses.pause()
+                    failures += 1
                     continue
-                pauses.reset()
+                failures = 0
                 yield Resumed()
-                while (reply := await call.read()) is not END_OF_STREAM:
-                    if reply.canceled:
-                        compacted = reply.compact_revision > 0
+                while (response := await call.read()) is not END_OF_STREAM:
+                    if response.canceled:
+                        compacted = response.compact_revision > 0
                         break
-                    if reply.events:
-                        revision = reply.events[-1].kv.mod_revision
-                        yield Changes(tuple(_change(event) for event in reply.events), revision)
+                    if response.events:
+                        revision = response.events[-1].kv.mod_revision
+                        yield Changes(tuple(_parse_event(event) for event in response.events), revision)
                         next_revision = revision + 1
             finally:
                 call.cancel()
             if compacted:
                 next_revision = None
                 continue
-            lost: EtcdError = EtcdUnavailableError(client.endpoint, "watch ended by etcd")
+            cause: EtcdError = EtcdUnavailableError(client.endpoint, "watch ended by etcd")
         except grpc.aio.AioRpcError as error:
             if token_is_stale(error):
                 client.forget_token()
-            lost = typed(error, client.endpoint)
+            cause = from_rpc_error(error, client.endpoint)
         except EtcdError as error:
-            lost = error
-        yield Lost(lost)
-        await pauses.pause()
+            cause = error
+        failures += 1
+        yield Lost(cause)
 
 
-async def _create(client: EtcdClient, call: Any, prefix: bytes, start_revision: int) -> int | None:
-    """etcd's revision when the watch was created; None if it no longer has `start_revision`."""
+async def _create_watch(client: EtcdClient, call: Any, prefix: bytes, start_revision: int) -> int | None:
+    """Start the watch on `call` and return etcd's revision, or `None` if `start_revision` has been compacted."""
     create = rpc.WatchCreateRequest(key=prefix, range_end=prefix_end(prefix), start_revision=start_revision)
     try:
         async with asyncio.timeout(client.timeout_s):
-            # write(), not an async generator of requests: the generator's task would outlive a broken stream.
+            # Passing a request iterator instead of calling write() would leak gRPC's task for it on every disconnect.
             await call.write(rpc.WatchRequest(create_request=create))
-            reply = await call.read()
+            response = await call.read()
     except TimeoutError:
-        raise EtcdUnavailableError(client.endpoint, f"no watch within {client.timeout_s:g} s") from None
-    except asyncio.InvalidStateError:  # the stream ended before the write
+        raise EtcdUnavailableError(client.endpoint, f"watch not created within {client.timeout_s:g} s") from None
+    except asyncio.InvalidStateError:  # The stream ended before the write.
         raise EtcdUnavailableError(client.endpoint, f"watch refused: {await call.details()}") from None
-    if reply is END_OF_STREAM:
+    if response is END_OF_STREAM:
         raise EtcdUnavailableError(client.endpoint, "watch ended before it was created")
-    if reply.canceled:
-        if reply.compact_revision:
+    if response.canceled:
+        if response.compact_revision:
             return None
         client.forget_token()
-        raise EtcdUnavailableError(client.endpoint, f"watch refused: {reply.cancel_reason}")
-    return int(reply.header.revision)
+        raise EtcdUnavailableError(client.endpoint, f"watch refused: {response.cancel_reason}")
+    return int(response.header.revision)
 
 
-def _change(event: Any) -> tuple[bytes, KeyValue | None]:
+def _parse_event(event: Any) -> tuple[bytes, KeyValue | None]:
     deleted = event.type == rpc.Event.DELETE
-    return event.kv.key, None if deleted else key_value(event.kv)
+    return event.kv.key, None if deleted else parse_key_value(event.kv)

@@ -1,1 +1,11 @@
-"""The facts themselves: keys, values and the rules by which each kind of fact changes. No gRPC servicer here."""
+"""Facts are the records that the catalog keeps in etcd. This package reads them and enforces the rules for writes.
+
+- Workers: `workers` (epochs and leases), `models` and `endpoints` (the live endpoint map).
+- Chunks: `publish`, `lookup` and `listing`.
+- SSD copies: `replicas` (where copies are) and `demands` (where they should be).
+- Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
+- Routing history: `decisions`.
+
+All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retries and paging.
+Any public method can raise `InvalidRequestError` or `EtcdError`, and a write can raise `ContendedError`.
+"""

@@ -1,222 +1,233 @@
-"""Recorded decisions: sealed into objects, indexed in etcd, read back by request, time, worker and reason.
+"""Store and query the routers' routing decisions for `segue decisions`.
 
-A batch is one immutable object under `decisions/<day>/<batch>.jsonl`: one canonical JSON text of a DecisionRecord a
-line, by time. Its name begins with the time of its first record and ends with the start of its content's BLAKE3, so
-that the same records seal to the same object, and names sort by time. The index entry says what a query can rule the
-batch out by: times, workers, outcomes, decline reasons, models, and four bytes of a hash of each request id.
+Each batch is an immutable object, `decisions/<day>/<batch>.jsonl`, with one JSON `DecisionRecord` per line. The batch
+name consists of its first timestamp and a content hash, so names sort by time and a retry writes the same object.
 
-The object is written before its entry: an entry never names bytes that are not there. `<day>` is the UTC day of the
-first record, clamped to the catalog's own clock, so that a router's wrong clock cannot outlive retention.
+After the object, a `BatchSummary` is written to etcd. Queries use the summaries to skip batches that cannot match.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from typing import TypedDict
 
 from blake3 import blake3
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict, Parse
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import common_pb2
 from libs.s3.async_client import AsyncS3Client
+from libs.service.logs import get_logger
+from services.catalog.errors import InvalidRequestError, UnknownDecisionError
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import GetRange, KeyValue, Put, prefix_end
-from services.catalog.facts.errors import InvalidRequestError, UnknownDecisionError
-from services.catalog.facts.keys import Keys
-from services.catalog.facts.known import check_count
-from services.catalog.facts.paging import page_size
-from services.catalog.facts.uses import day_of
+from services.catalog.facts.schema import Keys, day_of, encode_json
+from services.catalog.facts.validation import check_at_most
+from services.catalog.metrics import CatalogMetrics
 from services.catalog.parallel import gather
 
+log = get_logger(__name__)
+
+DECISIONS_PREFIX = "decisions/"
+DECISIONS_SUFFIX = ".jsonl"
 MAX_RECORDS = 1_000
-DEFAULT_PAGE = 100
-_BATCHES_AT_ONCE = 32
-_MS_DIGITS = 14
+DEFAULT_PAGE_SIZE = 100
+_BATCHES_PER_PAGE = 32
+_TIMESTAMP_DIGITS = 14
+_REQUEST_HASH_DIGITS = 8
 
 
-@dataclass(frozen=True, slots=True)
-class Query:
-    """Of ListDecisions. Empty, zero and unspecified rule nothing out."""
+class BatchSummary(TypedDict):
+    """The index entry of one batch, stored as JSON. Each list holds the distinct values that occur in the batch."""
 
-    request_id: str = ""
-    from_ms: int = 0
-    until_ms: int = 0
-    worker: str = ""
-    outcome: pb.AttemptOutcome = pb.ATTEMPT_OUTCOME_UNSPECIFIED
-    decline: common_pb2.DeclineReason = common_pb2.DECLINE_REASON_UNSPECIFIED
-    model: str = ""
-
-    def may_hold(self, index: dict[str, object]) -> bool:
-        """Whether a batch with this index entry may hold a match."""
-        return (
-            (not self.until_ms or int(str(index["first_ms"])) < self.until_ms)
-            and int(str(index["last_ms"])) >= self.from_ms
-            and (not self.worker or self.worker in _items(index, "workers"))
-            and (not self.model or self.model in _items(index, "models"))
-            and (not self.outcome or self.outcome in _items(index, "outcomes"))
-            and (not self.decline or self.decline in _items(index, "declines"))
-            and (not self.request_id or _short(self.request_id) in _shorts(str(index["requests"])))
-        )
-
-    def holds(self, record: pb.DecisionRecord) -> bool:
-        """Whether a record is a match."""
-        return (
-            (not self.request_id or record.request_id == self.request_id)
-            and record.decided_ms >= self.from_ms
-            and (not self.until_ms or record.decided_ms < self.until_ms)
-            and (not self.model or record.model == self.model)
-            and (not self.worker or self.worker in _workers(record))
-            and (not self.outcome or any(a.outcome == self.outcome for a in record.attempts))
-            and (not self.decline or any(a.decline == self.decline for a in record.attempts))
-        )
+    blake3: str  # Hex hash of the object.
+    size: int  # Size of the object in bytes.
+    count: int
+    first_ms: int
+    last_ms: int
+    models: list[str]
+    workers: list[str]
+    outcomes: list[int]
+    declines: list[int]
+    requests: str  # Concatenated short hashes of the request ids.
 
 
-class Decisions:
-    """now_ms: unix milliseconds. unreadable: told the key of a sealed object that is missing or damaged."""
+class DecisionLog:
+    """Implements AppendDecisions, ListDecisions and GetDecision. `now_ms` returns the Unix time in milliseconds."""
 
     def __init__(
-        self,
-        etcd: EtcdClient,
-        keys: Keys,
-        store: AsyncS3Client,
-        *,
-        now_ms: Callable[[], int],
-        unreadable: Callable[[str], None],
+        self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client, metrics: CatalogMetrics, *, now_ms: Callable[[], int]
     ) -> None:
-        self._etcd, self._keys, self._store = etcd, keys, store
-        self._now_ms, self._unreadable = now_ms, unreadable
+        self._etcd = etcd
+        self._keys = keys
+        self._store = store
+        self._metrics = metrics
+        self._now_ms = now_ms
 
-    async def append(self, records: Sequence[pb.DecisionRecord]) -> tuple[str, int, int]:
-        """(object key, its bytes, etcd's revision). Raises InvalidRequestError."""
+    async def append(self, records: Sequence[pb.DecisionRecord]) -> pb.AppendDecisionsResponse:
+        """Store the records as one batch."""
         if not records:
-            raise InvalidRequestError("records", 0, "expected at least one")
-        check_count("records", len(records), MAX_RECORDS)
+            raise InvalidRequestError("records", 0, "expected at least one record")
+        check_at_most("records", len(records), MAX_RECORDS)
         for record in records:
-            _check(record)
-        ordered = sorted(records, key=lambda r: (r.decided_ms, r.request_id, r.plan_id))
-        body = b"".join(_line(record) for record in ordered)
-        digest = blake3(body).hexdigest()
-        first_ms, last_ms = ordered[0].decided_ms, ordered[-1].decided_ms
+            _check_record(record)
+        body, summary = encode_batch(records)
+        # Retention goes by this day, so it is limited to yesterday or today in case the router's clock is wrong.
         today = day_of(self._now_ms())
-        day = day_text(min(today, max(day_of(first_ms), today - 1)))
-        batch = f"{first_ms:0{_MS_DIGITS}d}-{digest[:32]}"
-        key = object_key(day, batch)
-        await self._store.put(key, body)
-        index = {
-            "blake3": digest,
-            "count": len(ordered),
-            "declines": sorted({a.decline for r in ordered for a in r.attempts if a.decline}),
-            "first_ms": first_ms,
-            "last_ms": last_ms,
-            "models": sorted({r.model for r in ordered}),
-            "outcomes": sorted({a.outcome for r in ordered for a in r.attempts}),
-            "requests": "".join(sorted({_short(r.request_id) for r in ordered})),
-            "size": len(body),
-            "workers": sorted({worker for r in ordered for worker in _workers(r)}),
-        }
-        value = json.dumps(index, sort_keys=True, separators=(",", ":")).encode()
-        outcome = await self._etcd.transact(success=[Put(self._keys.decision(day, batch), value)])
-        return key, len(body), outcome.revision
+        day = sortable_day(min(today, max(day_of(summary["first_ms"]), today - 1)))
+        batch = f"{summary['first_ms']:0{_TIMESTAMP_DIGITS}d}-{summary['blake3'][:32]}"
+        index_key = self._keys.decision(day, batch)
+        object_key = batch_object_key(self._keys, index_key)
+        await self._store.put(object_key, body)
+        result = await self._etcd.transact(success=[Put(index_key, encode_json(summary))])
+        return pb.AppendDecisionsResponse(key=object_key, size=len(body), revision=result.revision)
 
-    async def find(self, query: Query, asked: int, token: str) -> tuple[list[pb.DecisionRecord], str, int]:
-        """(records, next token, revision); newest batch first. Raises InvalidRequestError."""
-        size = page_size(asked, MAX_RECORDS) if asked else DEFAULT_PAGE
-        place, _, skip_text = token.partition(":")
-        if token and not skip_text.isdigit():
-            raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
-        skip = int(skip_text) if skip_text else 0
-        root = self._keys.decisions
-        # The batch named by the token is taken up again, after what it has already given.
-        end = root + place.encode() + b"\0" if place else prefix_end(root)
-        outcome = await self._etcd.transact(success=[GetRange(root, end, _BATCHES_AT_ONCE, descending=True)])
-        (found,) = outcome.reads
-        likely = [kv for kv in found if query.may_hold(json.loads(kv.value))]
-        bodies = await gather(self._records(kv) for kv in likely)
-        answer: list[pb.DecisionRecord] = []
-        for kv, records in zip(likely, bodies, strict=True):
-            matching = [record for record in reversed(records) if query.holds(record)]
-            name = kv.key[len(root) :].decode()
-            begun = skip if name == place else 0
-            taken = matching[begun : begun + size - len(answer)]
-            answer += taken
-            if len(answer) == size:
-                return answer, f"{name}:{begun + len(taken)}", outcome.revision
-        if len(found) < _BATCHES_AT_ONCE:
-            return answer, "", outcome.revision
-        return answer, f"{found[-1].key[len(root) :].decode()}:{MAX_RECORDS}", outcome.revision
+    async def list_page(self, query: pb.ListDecisionsRequest) -> pb.ListDecisionsResponse:
+        """Return one page of matching records, newest first.
 
-    async def of_request(self, request_id: str) -> tuple[list[pb.DecisionRecord], int]:
-        """Oldest first, and the revision. Raises InvalidRequestError, UnknownDecisionError."""
+        A page token has the form `<day>/<batch>:<n>` and continues in that batch after its first `n` matches.
+        """
+        check_at_most("page_size", query.page_size, MAX_RECORDS)
+        page_size = query.page_size or DEFAULT_PAGE_SIZE
+        resume_batch, _, resume_offset = query.page_token.partition(":")
+        if query.page_token and not resume_offset.isdecimal():
+            raise InvalidRequestError(
+                "page_token", query.page_token, "expected next_page_token of a call with the same filters"
+            )
+        prefix = self._keys.decisions
+        end = prefix + resume_batch.encode() + b"\0" if resume_batch else prefix_end(prefix)
+        result = await self._etcd.read([GetRange(prefix, end, _BATCHES_PER_PAGE, descending=True)])
+        (entries,) = result.reads
+        matches = await gather(self._search_batch(entry, query) for entry in entries)
+
+        response = pb.ListDecisionsResponse(revision=result.revision)
+        for entry, records in zip(entries, matches, strict=True):
+            batch = entry.key.removeprefix(prefix).decode()
+            offset = int(resume_offset) if batch == resume_batch else 0
+            taken = records[::-1][offset : offset + page_size - len(response.records)]
+            response.records.extend(taken)
+            response.next_page_token = f"{batch}:{offset + len(taken)}"
+            if len(response.records) == page_size:
+                return response
+        if len(entries) < _BATCHES_PER_PAGE:
+            response.next_page_token = ""
+        return response
+
+    async def get(self, request_id: str) -> pb.GetDecisionResponse:
+        """Return all decisions of one request, oldest first.
+
+        Raises:
+            UnknownDecisionError: If there are none.
+        """
         if not request_id:
-            raise InvalidRequestError("request_id", request_id, "expected a request's id")
-        query, records, revision = Query(request_id=request_id), list[pb.DecisionRecord](), 0
-        async for page in self._index():
-            likely = [kv for kv in page if query.may_hold(json.loads(kv.value))]
-            for found in await gather(self._records(kv) for kv in likely):
-                records += [record for record in found if query.holds(record)]
-            revision = max([revision, *(kv.mod_revision for kv in page)])
+            raise InvalidRequestError("request_id", request_id, "expected a request id")
+        query = pb.ListDecisionsRequest(request_id=request_id)
+        records: list[pb.DecisionRecord] = []
+        revision = 0
+        async for entries in self._etcd.scan(self._keys.decisions):
+            for matches in await gather(self._search_batch(entry, query) for entry in entries):
+                records += matches
+            revision = max(revision, *(entry.mod_revision for entry in entries))
         if not records:
             raise UnknownDecisionError(request_id)
-        return sorted(records, key=lambda r: (r.decided_ms, r.plan_id)), revision
+        records.sort(key=lambda record: (record.decided_ms, record.plan_id))
+        return pb.GetDecisionResponse(records=records, revision=revision)
 
-    async def _index(self) -> AsyncIterator[tuple[KeyValue, ...]]:
-        async for page in self._etcd.scan(self._keys.decisions):
-            yield page
-
-    async def _records(self, kv: KeyValue) -> list[pb.DecisionRecord]:
-        """By time. Empty where the sealed object is gone or damaged, which is reported."""
-        _, day, batch = self._keys.relative(kv.key)
-        key = object_key(day, batch)
-        body = await self._store.read(key)
-        if body is None or blake3(body).hexdigest() != json.loads(kv.value)["blake3"]:
-            self._unreadable(key)
+    async def _search_batch(self, entry: KeyValue, query: pb.ListDecisionsRequest) -> list[pb.DecisionRecord]:
+        """Return a batch's matching records, oldest first. An unreadable batch is logged and skipped."""
+        summary: BatchSummary = json.loads(entry.value)
+        if not batch_may_match(summary, query):
             return []
-        # Fields of a later version are passed over.
-        return [
-            ParseDict(json.loads(line), pb.DecisionRecord(), ignore_unknown_fields=True) for line in body.splitlines()
-        ]
+        object_key = batch_object_key(self._keys, entry.key)
+        body = await self._store.read(object_key)
+        if body is None or blake3(body).hexdigest() != summary["blake3"]:
+            self._metrics.unreadable_decisions.inc()
+            log.error("decision batch is missing or corrupt", key=object_key)
+            return []
+        # The batch may have been written by a release with other fields.
+        records = (Parse(line, pb.DecisionRecord(), ignore_unknown_fields=True) for line in body.splitlines())
+        return [record for record in records if record_matches(record, query)]
 
 
-def object_key(day: str, batch: str) -> str:
-    return f"decisions/{day}/{batch}.jsonl"
+def encode_batch(records: Sequence[pb.DecisionRecord]) -> tuple[bytes, BatchSummary]:
+    """Return the object and the summary for a batch. Neither depends on the order of the records."""
+    ordered = sorted(records, key=lambda record: (record.decided_ms, record.request_id, record.plan_id))
+    body = b"".join(encode_json(MessageToDict(record, preserving_proto_field_name=True)) + b"\n" for record in ordered)
+    attempts = [attempt for record in ordered for attempt in record.attempts]
+    return body, BatchSummary(
+        blake3=blake3(body).hexdigest(),
+        size=len(body),
+        count=len(ordered),
+        first_ms=ordered[0].decided_ms,
+        last_ms=ordered[-1].decided_ms,
+        models=sorted({record.model for record in ordered}),
+        workers=sorted({worker for record in ordered for worker in _attempted_workers(record)}),
+        outcomes=sorted({attempt.outcome for attempt in attempts}),
+        declines=sorted({attempt.decline for attempt in attempts if attempt.decline}),
+        requests="".join(sorted({_request_hash(record.request_id) for record in ordered})),
+    )
 
 
-def day_text(day: int) -> str:
-    """Eight digits, so that keys sort by day. day: since 1970-01-01."""
+def batch_may_match(summary: BatchSummary, query: pb.ListDecisionsRequest) -> bool:
+    """Return `False` only if no record in the batch can match the query."""
+    return (
+        (not query.request_id or _request_hash(query.request_id) in summary["requests"])
+        and summary["last_ms"] >= query.from_ms
+        and (not query.until_ms or summary["first_ms"] < query.until_ms)
+        and (not query.model or query.model in summary["models"])
+        and (not query.worker or query.worker in summary["workers"])
+        and (not query.outcome or query.outcome in summary["outcomes"])
+        and (not query.decline or query.decline in summary["declines"])
+    )
+
+
+def record_matches(record: pb.DecisionRecord, query: pb.ListDecisionsRequest) -> bool:
+    """Return whether the record passes every filter that is set."""
+    return (
+        (not query.request_id or record.request_id == query.request_id)
+        and record.decided_ms >= query.from_ms
+        and (not query.until_ms or record.decided_ms < query.until_ms)
+        and (not query.model or record.model == query.model)
+        and (not query.worker or query.worker in _attempted_workers(record))
+        and (not query.outcome or any(attempt.outcome == query.outcome for attempt in record.attempts))
+        and (not query.decline or any(attempt.decline == query.decline for attempt in record.attempts))
+    )
+
+
+def batch_object_key(keys: Keys, index_key: bytes) -> str:
+    """Map a batch's key in etcd to its key in the bucket."""
+    return DECISIONS_PREFIX + index_key.removeprefix(keys.decisions).decode() + DECISIONS_SUFFIX
+
+
+def batch_index_key(keys: Keys, object_key: str) -> bytes:
+    """Map a batch's key in the bucket to its key in etcd."""
+    return keys.decisions + object_key.removeprefix(DECISIONS_PREFIX).removesuffix(DECISIONS_SUFFIX).encode()
+
+
+def sortable_day(day: int) -> str:
+    """Pad a day number with zeros, so that keys sort by day."""
     return f"{day:08d}"
 
 
-def _line(record: pb.DecisionRecord) -> bytes:
-    value = MessageToDict(record, preserving_proto_field_name=True)
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode() + b"\n"
-
-
-def _check(record: pb.DecisionRecord) -> None:
+def _check_record(record: pb.DecisionRecord) -> None:
+    candidates = len(record.ranked)
     if not record.request_id:
-        raise InvalidRequestError("request_id", record.request_id, "expected one in every record")
-    if not 0 < record.decided_ms < 10**_MS_DIGITS:
-        raise InvalidRequestError("decided_ms", record.decided_ms, "expected unix milliseconds")
-    if len(record.terms) not in (0, len(record.ranked)):
-        raise InvalidRequestError("terms", len(record.terms), f"expected none, or those of {len(record.ranked)} ranked")
+        raise InvalidRequestError("request_id", record.request_id, "expected a request id in every record")
+    if not 0 < record.decided_ms < 10**_TIMESTAMP_DIGITS:
+        raise InvalidRequestError("decided_ms", record.decided_ms, "expected a Unix time in milliseconds")
+    if len(record.terms) not in (0, candidates):
+        raise InvalidRequestError("terms", len(record.terms), f"expected 0 or one per ranked candidate ({candidates})")
     for attempt in record.attempts:
-        if attempt.choice >= len(record.ranked):
-            raise InvalidRequestError("choice", attempt.choice, f"expected an index into {len(record.ranked)} ranked")
+        if attempt.choice >= candidates:
+            raise InvalidRequestError("choice", attempt.choice, f"expected an index into {candidates} candidates")
 
 
-def _workers(record: pb.DecisionRecord) -> set[str]:
-    return {record.ranked[a.choice].worker for a in record.attempts} | ({record.worker} if record.worker else set())
+def _attempted_workers(record: pb.DecisionRecord) -> set[str]:
+    workers = {record.ranked[attempt.choice].worker for attempt in record.attempts}
+    if record.worker:
+        workers.add(record.worker)
+    return workers
 
 
-def _short(request_id: str) -> str:
-    return blake3(request_id.encode()).hexdigest(length=4)
-
-
-def _shorts(joined: str) -> set[str]:
-    return {joined[i : i + 8] for i in range(0, len(joined), 8)}
-
-
-def _items(index: dict[str, object], name: str) -> list[object]:
-    found = index[name]
-    return found if isinstance(found, list) else []
+def _request_hash(request_id: str) -> str:
+    return blake3(request_id.encode()).hexdigest()[:_REQUEST_HASH_DIGITS]

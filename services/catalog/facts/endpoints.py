@@ -1,136 +1,125 @@
-"""The endpoint map of this replica: one etcd watch, any number of watchers.
+"""Keep the map of registered workers in memory and stream it to routers and workers.
 
-`EndpointHub.run` follows `workers/` and keeps the newest map. Watchers wait for a map other than the last they saw and
-get the newest there is: a slow one skips maps, never the newest state, and holds no queue. While etcd is away the last
-map stands (with its revision): what it lists may have gone, which a dead connection shows sooner than any lease.
+One etcd watch serves all subscribers. They have no queues: a subscriber receives the latest map whenever it is ready,
+so a slow one skips intermediate maps. While etcd is unavailable, the last known map is served.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from typing import Protocol
 
 from blake3 import blake3
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from services.catalog.etcd.transaction import KeyValue
 from services.catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, watch_prefix
-from services.catalog.facts.keys import Keys
-from services.catalog.facts.values import pack, unpack
-
-_ENDPOINT = b"/endpoint"
+from services.catalog.facts.schema import Keys, encode_proto, last_part
+from services.catalog.metrics import CatalogMetrics
 
 
-class WatchObserver(Protocol):
-    """Told what happens to the watch: snapshot, changes, lost, resumed."""
+class EndpointWatcher:
+    """Mirrors the worker endpoints in etcd for as long as `run` is running."""
 
-    def __call__(self, event: str) -> None: ...
-
-
-class EndpointHub:
-    """Owner of this replica's endpoint map. `run()` must be running for anything to move."""
-
-    def __init__(self, etcd: EtcdClient, keys: Keys, observe: WatchObserver | None = None) -> None:
-        self._etcd, self._prefix = etcd, keys.workers
-        self._observe = observe or (lambda event: None)
+    def __init__(self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        self._metrics = metrics
         self._endpoints: dict[bytes, pb.Endpoint] = {}
         self._map: pb.EndpointMap | None = None
-        self._nodes: frozenset[str] = frozenset()
+        self._volumes: frozenset[str] = frozenset()
         self._changed = asyncio.Condition()
         self._closed = False
-        self._lost_at: float | None = time.monotonic()
-        self.last_error: EtcdError | None = None
+        self._disconnected_at: float | None = time.monotonic()
+        self._last_error: EtcdError | None = None
+        metrics.watch_lag.set_function(self._lag_s)
 
-    @property
-    def nodes(self) -> frozenset[str]:
-        """Chunk directories that a registered worker claims."""
-        return self._nodes
-
-    @property
-    def lag_s(self) -> float:
-        """Seconds for which the map may have missed changes; 0 while the watch stands."""
-        return 0.0 if self._lost_at is None else time.monotonic() - self._lost_at
+    def claimed_volumes(self) -> frozenset[str]:
+        """Return the ids of the SSD volumes of all registered workers."""
+        return self._volumes
 
     async def run(self) -> None:
-        """Follows etcd until cancelled."""
+        """Apply changes from etcd until cancelled."""
         try:
-            async with aclosing(watch_prefix(self._etcd, self._prefix)) as events:
+            async with aclosing(watch_prefix(self._etcd, self._keys.workers)) as events:
                 async for event in events:
-                    self._observe(type(event).__name__.lower())
+                    self._metrics.watch_events.labels(type(event).__name__.lower()).inc()
                     match event:
-                        case Snapshot(found, revision):
-                            self._endpoints = {
-                                kv.key: unpack(pb.Endpoint, kv.value) for kv in found if kv.key.endswith(_ENDPOINT)
-                            }
-                            await self._publish(revision)
+                        case Snapshot(kvs, revision):
+                            self._endpoints.clear()
+                            await self._apply([(kv.key, kv) for kv in kvs], revision)
                         case Changes(changes, revision):
-                            for key, kv in changes:
-                                if not key.endswith(_ENDPOINT):
-                                    continue
-                                if kv is None:
-                                    self._endpoints.pop(key, None)
-                                else:
-                                    self._endpoints[key] = unpack(pb.Endpoint, kv.value)
-                            await self._publish(revision)
+                            await self._apply(changes, revision)
                         case Lost(error):
-                            self.last_error = error
-                            if self._lost_at is None:
-                                self._lost_at = time.monotonic()
+                            self._last_error = error
+                            if self._disconnected_at is None:
+                                self._disconnected_at = time.monotonic()
                         case Resumed():
-                            self._lost_at = self.last_error = None
+                            self._disconnected_at = self._last_error = None
         finally:
             await self.close()
 
     async def close(self) -> None:
-        """Ends every watcher."""
+        """End all subscriptions."""
         self._closed = True
         async with self._changed:
             self._changed.notify_all()
 
-    async def current(self, within_s: float) -> pb.EndpointMap:
-        """The newest map. Raises EtcdUnavailableError if none was ever read within that time."""
+    async def current(self) -> pb.EndpointMap:
+        """Return the latest map.
+
+        Raises:
+            EtcdError: If the first map does not arrive within the etcd client's timeout.
+        """
         try:
-            async with asyncio.timeout(within_s), self._changed:
+            async with asyncio.timeout(self._etcd.timeout_s), self._changed:
                 await self._changed.wait_for(lambda: self._map is not None or self._closed)
         except TimeoutError:
-            raise self.last_error or EtcdUnavailableError(self._etcd.endpoint, "endpoint map not read yet") from None
+            raise self._last_error or EtcdUnavailableError(self._etcd.endpoint, "endpoint map not read yet") from None
         if self._map is None:
             raise EtcdUnavailableError(self._etcd.endpoint, "shutting down")
         return self._map
 
-    async def watch(self, first_within_s: float) -> AsyncGenerator[pb.EndpointMap]:
-        """The newest map, then the newest after each change; ends when the hub closes. Raises as `current`."""
-        seen: pb.EndpointMap | None = await self.current(first_within_s)
-        while seen is not None:
-            yield seen
-            seen = await self._other_than(seen)
+    async def subscribe(self) -> AsyncGenerator[pb.EndpointMap]:
+        """Yield the current map and then the latest after each change, until `close` is called."""
+        latest: pb.EndpointMap | None = await self.current()
+        while latest is not None:
+            yield latest
+            latest = await self._wait_for_change(latest)
 
-    async def _other_than(self, seen: pb.EndpointMap) -> pb.EndpointMap | None:
-        """The newest map, once it is another one; None when the hub has closed."""
+    async def _wait_for_change(self, previous: pb.EndpointMap) -> pb.EndpointMap | None:
         async with self._changed:
-            await self._changed.wait_for(lambda: self._closed or self._map is not seen)
+            await self._changed.wait_for(lambda: self._closed or self._map is not previous)
         return None if self._closed else self._map
 
-    async def _publish(self, revision: int) -> None:
+    async def _apply(self, changes: Iterable[tuple[bytes, KeyValue | None]], revision: int) -> None:
+        for key, kv in changes:
+            if kv is None:
+                self._endpoints.pop(key, None)
+            elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
+                self._endpoints[key] = pb.Endpoint.FromString(kv.value)
         endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
         digest = map_hash(endpoints)
         if self._map is not None and self._map.hash == digest:
             return
         self._map = pb.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
-        self._nodes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
+        self._volumes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
         async with self._changed:
             self._changed.notify_all()
 
+    def _lag_s(self) -> float:
+        return 0.0 if self._disconnected_at is None else time.monotonic() - self._disconnected_at
+
 
 def map_hash(endpoints: list[pb.Endpoint]) -> str:
-    """Hex BLAKE3 over the deterministic serialization of the endpoints, each length-prefixed."""
+    """Return the hex BLAKE3 hash of the serialized endpoints, each prefixed with its length."""
     hasher = blake3()
     for endpoint in endpoints:
-        packed = pack(endpoint)
-        hasher.update(len(packed).to_bytes(4, "little"))
-        hasher.update(packed)
+        encoded = encode_proto(endpoint)
+        hasher.update(len(encoded).to_bytes(4, "little"))
+        hasher.update(encoded)
     return hasher.hexdigest()

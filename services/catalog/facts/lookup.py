@@ -1,15 +1,13 @@
-"""The longest exact durable prefix of a token sequence.
+"""Find the longest prefix of a token sequence whose KV cache is stored.
 
-Chains are prefix-closed (a chunk is published after its parent, collected before it), so the nodes of a sequence that
-exist are the first so many; the rest are missing. Two steps, their transactions in parallel:
+Each chunk's hash covers its parent's hash and its own tokens, so the etcd keys to read can be computed from the
+tokens. A chunk is published after its parent and collected before it, so the search can stop at the first gap.
 
-1. The full chunks, in blocks of 100: first two blocks at once (51,200 tokens), then four, eight … until one is missing;
-   one round trip each time.
-2. Under the last one found, the at most 15 possible tails by their hashes (never a range over everybody's children),
-   and with them the replicas of every node found and of every possible tail: one round trip.
+1. Read the first 200 full chunks (51,200 tokens). While all of them exist, read twice as many more.
+2. Read the up to 15 tails (partial chunks) that could follow, and the SSD replicas of all candidates.
 
-Nothing found is taken on trust: parent, positions and the SHA-256 over the caller's own tokens must agree, else the
-chain ends before that node and the disagreement is reported.
+Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
+and is counted as a conflict.
 """
 
 from __future__ import annotations
@@ -19,117 +17,125 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 import numpy as np
+from numpy.typing import NDArray
 
 from libs.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
 from libs.continuation.errors import IdentityError
 from libs.continuation.hashing import pack_tokens
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.service.logs import get_logger
+from services.catalog.errors import InvalidRequestError
 from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import MAX_OPERATIONS
-from services.catalog.facts.errors import InvalidRequestError
-from services.catalog.facts.keys import Keys, check_hex
-from services.catalog.facts.replicas import ready
-from services.catalog.facts.values import field, unpack
+from services.catalog.etcd.transaction import MAX_OPERATIONS, Get, GetPrefix, KeyValue, Read
+from services.catalog.facts.replicas import decode_replicas
+from services.catalog.facts.schema import Keys
+from services.catalog.facts.validation import check_at_most, check_hex
+from services.catalog.metrics import CatalogMetrics
 
-FIRST_BLOCKS = 2
+log = get_logger(__name__)
+
 MAX_TOKENS = 1 << 21
+_FIRST_READ_CHUNKS = 2 * MAX_OPERATIONS
 
 
-class Lookups:
-    """claimed: the chunk directories whose replicas count. disagreed: told the hash of a fact that does not fit."""
+class PrefixLookup:
+    """Implements Lookup. `claimed_volumes` returns the volumes of registered workers, whose replicas can be read."""
 
     def __init__(
-        self,
-        etcd: EtcdClient,
-        keys: Keys,
-        *,
-        claimed: Callable[[], frozenset[str]],
-        disagreed: Callable[[str, str], None],
+        self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics, *, claimed_volumes: Callable[[], frozenset[str]]
     ) -> None:
-        self._etcd, self._keys = etcd, keys
-        self._claimed, self._disagreed = claimed, disagreed
+        self._etcd = etcd
+        self._keys = keys
+        self._metrics = metrics
+        self._claimed_volumes = claimed_volumes
 
-    async def longest(
-        self, fingerprint: str, salt: str, after: str, tokens: Sequence[int], start: int
-    ) -> pb.LookupResponse:
-        """Its revision is the oldest that any of it was read at. Raises InvalidRequestError."""
-        known = _known_node(fingerprint, salt, after, tokens, start)
+    async def longest_prefix(self, request: pb.LookupRequest) -> pb.LookupResponse:
+        """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
+        keys, fingerprint, start = self._keys, request.fingerprint, request.start
+        parent = _checked_parent(request)
         try:
-            # A protobuf field is taken as one buffer here: reading it id by id costs more than all the hashing.
-            packed = pack_tokens(np.array(tokens, dtype=np.uint32))
-            ids = np.frombuffer(packed, dtype="<u4")
-            chain = chunks_after(known, ids, start)
+            # Converting the field in one step matters: iterating over it would cost more than all the hashing.
+            tokens = np.frombuffer(pack_tokens(np.array(request.tokens, dtype=np.uint32)), dtype="<u4")
+            chain = chunks_after(parent, tokens, start)
         except IdentityError as error:
-            raise InvalidRequestError("tokens", f"{len(tokens)} ids", str(error)) from None
+            raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
-        chunks_under = self._keys.of_model("chunks", fingerprint)
-        replicas_under = self._keys.of_model("replicas", fingerprint)
-        chunks: list[bytes] = []
-        hashes: list[bytes] = []
+        chunks: list[pb.Chunk] = []
         revisions: list[int] = []
-        blocks = FIRST_BLOCKS
-        while wanted := list(islice(chain, blocks * MAX_OPERATIONS)):
-            names = [node.hash.encode() for node in wanted]
-            found = await self._etcd.fetch([chunks_under + name for name in names])
-            revisions.append(found.revision)
-            fitting = self._fitting(wanted, found.values, packed, start)
-            chunks += fitting
-            hashes += names[: len(fitting)]
-            if len(fitting) < len(wanted):
-                break
-            blocks *= 2
+        batch_size, gap = _FIRST_READ_CHUNKS, False
+        while not gap and (nodes := list(islice(chain, batch_size))):
+            result = await self._etcd.read([Get(keys.chunk(fingerprint, node.hash)) for node in nodes])
+            revisions.append(result.revision)
+            for node, kvs in zip(nodes, result.reads, strict=True):
+                chunk = self._verified_chunk(node, kvs, tokens, start)
+                if chunk is None:
+                    gap = True
+                    break
+                chunks.append(chunk)
+            batch_size *= 2
 
-        last, covered = (hashes[-1].decode(), len(chunks) * CHUNK_TOKENS) if chunks else (known, 0)
-        tails = tails_after(last, ids[covered : covered + CHUNK_TOKENS], start + covered)
-        of_tails = [tail.hash.encode() for tail in tails]
-        found = await self._etcd.fetch(
-            [chunks_under + name for name in of_tails],
-            [b"%b%b/" % (replicas_under, name) for name in (*hashes, *of_tails)],
-        )
-        revisions.append(found.revision)
-        claimed = frozenset(node.encode() for node in self._claimed())
-        # chunk = 1 of Node; nodes = 1, tail = 2 of LookupResponse. What etcd holds is a serialized Chunk already.
-        parts = [
-            field(1, field(1, chunk) + ready(pairs, claimed))
-            for chunk, pairs in zip(chunks, found.pairs[: len(chunks)], strict=True)
-        ]
-        of_tail = list(zip(tails, found.values, found.pairs[len(chunks) :], strict=True))
-        for tail, value, pairs in reversed(of_tail):
-            if fitting := self._fitting([tail], [value], packed, start):
-                parts.append(field(2, field(1, fitting[0]) + ready(pairs, claimed)))
-                break
-        answer = pb.LookupResponse.FromString(b"".join(parts))
-        answer.revision = min(revisions)
-        return answer
+        covered = len(chunks) * CHUNK_TOKENS
+        tail_parent = chunks[-1].hash if chunks else parent
+        tails = tails_after(tail_parent, tokens[covered : covered + CHUNK_TOKENS], start + covered)
+        hashes = [chunk.hash for chunk in chunks] + [tail.hash for tail in tails]
+        reads: list[Read] = [Get(keys.chunk(fingerprint, tail.hash)) for tail in tails]
+        reads += [GetPrefix(keys.replicas(fingerprint, chunk_hash)) for chunk_hash in hashes]
+        result = await self._etcd.read(reads)
+        revisions.append(result.revision)
+        stored_tails = result.reads[: len(tails)]
+        replicas = dict(zip(hashes, result.reads[len(tails) :], strict=True))
 
-    def _fitting(self, wanted: Sequence[Node], found: Sequence[bytes | None], packed: bytes, start: int) -> list[bytes]:
-        """The chunks, serialized, up to the first that is missing or does not fit."""
-        fitting: list[bytes] = []
-        for node, value in zip(wanted, found, strict=True):
-            if value is None:
+        response = pb.LookupResponse(revision=min(revisions))
+        for chunk in chunks:
+            self._fill_entry(response.entries.add(), chunk, replicas[chunk.hash])
+        for tail, kvs in zip(reversed(tails), reversed(stored_tails), strict=True):  # The longest comes first.
+            chunk = self._verified_chunk(tail, kvs, tokens, start)
+            if chunk is not None:
+                self._fill_entry(response.tail, chunk, replicas[tail.hash])
                 break
-            chunk = unpack(pb.Chunk, value)
-            digest = hashlib.sha256(memoryview(packed)[4 * (node.start - start) : 4 * (node.end - start)]).hexdigest()
-            stands = (chunk.parent, chunk.start, chunk.end, chunk.tail, chunk.tokens_sha256)
-            if stands != (node.parent, node.start, node.end, node.is_tail, digest):
-                self._disagreed(node.hash, "lookup")
-                break
-            fitting.append(value)
-        return fitting
+        return response
+
+    def _verified_chunk(
+        self, expected: Node, kvs: Sequence[KeyValue], tokens: NDArray[np.uint32], start: int
+    ) -> pb.Chunk | None:
+        """Return the stored chunk if it exists and matches `tokens`, which begin at position `start`."""
+        if not kvs:
+            return None
+        chunk = pb.Chunk.FromString(kvs[0].value)
+        digest = hashlib.sha256(tokens[expected.start - start : expected.end - start].tobytes()).hexdigest()
+        recorded = (chunk.hash, chunk.parent, chunk.start, chunk.end, chunk.tail, chunk.tokens_sha256)
+        if recorded != (expected.hash, expected.parent, expected.start, expected.end, expected.is_tail, digest):
+            self._metrics.conflicts.labels("lookup").inc()
+            log.error("chunk conflict: the record does not match the tokens looked up", hash=expected.hash)
+            return None
+        return chunk
+
+    def _fill_entry(self, entry: pb.ChunkEntry, chunk: pb.Chunk, replica_kvs: Sequence[KeyValue]) -> None:
+        entry.chunk.CopyFrom(chunk)
+        for replica in decode_replicas(replica_kvs):
+            if replica.state == pb.REPLICA_STATE_READY and replica.volume_id in self._claimed_volumes():
+                entry.replicas.append(replica)
 
 
-def _known_node(fingerprint: str, salt: str, after: str, tokens: Sequence[int], start: int) -> str:
-    """The node the tokens hang under. What `after` names is taken on trust: under a wrong one nothing is found."""
-    check_hex(fingerprint, "fingerprint")
-    if len(tokens) > MAX_TOKENS:
-        raise InvalidRequestError("tokens", f"{len(tokens)} ids", f"expected at most {MAX_TOKENS}")
+def _checked_parent(request: pb.LookupRequest) -> str:
+    """Validate the request and return the hash of the root or chunk that precedes its tokens.
+
+    The existence of `after` is not checked, because a wrong value only leads to an empty result.
+    """
+    after, start = request.after, request.start
+    check_hex("fingerprint", request.fingerprint)
+    check_at_most("tokens", len(request.tokens), MAX_TOKENS)
     if start % CHUNK_TOKENS:
         raise InvalidRequestError("start", start, f"expected a multiple of {CHUNK_TOKENS}")
-    if start and not after:
-        raise InvalidRequestError("after", after, "expected the last known full chunk, which ends at `start`")
-    top = root(fingerprint, check_hex(salt, "tenant_salt")) if salt or not after else ""
-    if top and after and (start == 0) != (after == top):
+    if after:
+        check_hex("after", after)
+        if not request.tenant_salt:
+            return after
+    check_hex("tenant_salt", request.tenant_salt)
+    chain_root = root(request.fingerprint, request.tenant_salt)
+    parent = after or chain_root
+    if (start == 0) != (parent == chain_root):
         raise InvalidRequestError(
-            "after", after, "expected the last known full chunk with its end as `start`, or with 0 the salt's root"
+            "after", after, "expected the hash of the chunk that ends at `start`, or the tenant's root if `start` is 0"
         )
-    return check_hex(after, "after") if after else top
+    return parent

@@ -1,133 +1,132 @@
-"""Models and served names.
+"""Model variants, identified by fingerprint, and the served names that map to them.
 
-A model's identity (everything but what an operator may choose per start: `max_context` and the chat template) never
-changes under its fingerprint; a registration that says otherwise is refused. A name lists fingerprints in order of
-preference; registrations append, `set_name` replaces.
+A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
+replaces it. Of a model's fields, only `max_context` and the chat template may change after its first registration.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from cachetools import LRUCache
 
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from services.catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
 from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import (
-    Comparison,
-    Delete,
-    Exists,
-    Get,
-    GetPrefix,
-    KeyValue,
-    Operation,
-    Put,
-    Unchanged,
-)
-from services.catalog.facts.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
-from services.catalog.facts.keys import Keys, check_hex, check_name
-from services.catalog.facts.values import pack, pack_list, unpack, unpack_list
+from services.catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put
+from services.catalog.facts.schema import Keys, encode_json, encode_proto
+from services.catalog.facts.validation import check_hex, check_served_name
 
-MAX_NAME_MODELS = 64  # SetName compares them all in one transaction
-_IDENTITY = ("groups", "chunk_tokens", "weights", "variant", "vocab_size")
+MAX_MODELS_PER_NAME = 64  # SetName checks all of them in one transaction.
+_IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "weights", "variant", "vocab_size")
 _CACHED_MODELS = 1_024
 
 
 def check_model(model: pb.Model) -> None:
-    """Raises InvalidRequestError."""
-    check_hex(model.fingerprint, "fingerprint")
+    """Raise `InvalidRequestError` if the model cannot be registered."""
+    check_hex("fingerprint", model.fingerprint)
     if model.chunk_tokens != CHUNK_TOKENS:
-        raise InvalidRequestError(
-            "chunk_tokens", model.chunk_tokens, f"expected {CHUNK_TOKENS}: chains are hashed in that size"
-        )
+        raise InvalidRequestError("chunk_tokens", model.chunk_tokens, f"expected {CHUNK_TOKENS}")
     names = [group.name for group in model.groups]
     if len(set(names)) != len(names) or not all(names):
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
 
 
-@dataclass(frozen=True, slots=True)
-class Writes:
-    """Part of a transaction: what must be unchanged, and what to put."""
+def model_value(model: pb.Model, stored: KeyValue | None) -> bytes:
+    """Return the etcd value that registers `model` in place of the stored one.
 
-    compare: tuple[Comparison, ...]
-    operations: tuple[Operation, ...]
-
-
-def model_writes(keys: Keys, model: pb.Model, stored: KeyValue | None) -> Writes:
-    """What registers `model` over what is stored. Raises ModelMismatchError."""
-    key, value = keys.model(model.fingerprint), pack(model)
+    Raises:
+        ModelMismatchError: If an immutable field differs from the stored model.
+    """
     if stored is not None:
-        known = unpack(pb.Model, stored.value)
-        for field in _IDENTITY:
-            if getattr(known, field) != getattr(model, field):
+        registered = pb.Model.FromString(stored.value)
+        for field in _IMMUTABLE_FIELDS:
+            if getattr(registered, field) != getattr(model, field):
                 raise ModelMismatchError(model.fingerprint, field)
-    compare = (Unchanged(key, stored.mod_revision if stored else 0),)
-    return Writes(compare, () if stored is not None and stored.value == value else (Put(key, value),))
+    return encode_proto(model)
 
 
-def name_writes(keys: Keys, name: str, fingerprints: Sequence[str], stored: KeyValue | None) -> Writes:
-    """What appends `fingerprints` to the name, where they are not in it yet."""
-    key = keys.name(name)
-    known = unpack_list(stored.value) if stored else []
-    wanted = list(dict.fromkeys([*known, *fingerprints]))
-    if len(wanted) > MAX_NAME_MODELS:
+def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) -> bytes:
+    """Return the etcd value of a served name after appending the fingerprints that it does not list yet."""
+    listed = json.loads(stored.value) if stored else []
+    merged = list(dict.fromkeys([*listed, *fingerprints]))
+    if len(merged) > MAX_MODELS_PER_NAME:
         raise InvalidRequestError(
-            "name", name, f"expected at most {MAX_NAME_MODELS} models behind it; prune it with SetName"
+            "name", name, f"expected at most {MAX_MODELS_PER_NAME} models per name; remove some with SetName"
         )
-    compare = (Unchanged(key, stored.mod_revision if stored else 0),)
-    return Writes(compare, () if wanted == known else (Put(key, pack_list(wanted)),))
+    return encode_json(merged)
 
 
-class Models:
-    """Reads and writes of models and names. Keeps a bounded cache of models, by the part that never changes."""
+class ModelRegistry:
+    """Reads registered models and manages served names."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
-        self._etcd, self._keys = etcd, keys
-        self._groups: dict[str, Mapping[str, pb.LayerGroup]] = {}
+        self._etcd = etcd
+        self._keys = keys
+        # Layer groups are immutable, so this cache needs no invalidation.
+        self._groups: LRUCache[str, Mapping[str, pb.LayerGroup]] = LRUCache(_CACHED_MODELS)
 
-    async def groups(self, fingerprint: str) -> Mapping[str, pb.LayerGroup]:
-        """The model's layer groups by name. Raises UnknownModelError."""
-        known = self._groups.get(fingerprint)
-        if known is None:
-            (found,) = (await self._etcd.read([Get(self._keys.model(fingerprint))])).found
-            if not found:
+    async def layer_groups(self, fingerprint: str) -> Mapping[str, pb.LayerGroup]:
+        """Return a model's layer groups by name.
+
+        Raises:
+            UnknownModelError: If the model is not registered.
+        """
+        if fingerprint not in self._groups:
+            stored = await self._etcd.get(self._keys.model(fingerprint))
+            if stored is None:
                 raise UnknownModelError([fingerprint])
-            known = {group.name: group for group in unpack(pb.Model, found[0].value).groups}
-            if len(self._groups) >= _CACHED_MODELS:
-                self._groups.pop(next(iter(self._groups)))
-            self._groups[fingerprint] = known
-        return known
+            self._groups[fingerprint] = {group.name: group for group in pb.Model.FromString(stored.value).groups}
+        return self._groups[fingerprint]
 
-    async def resolve(self, name: str) -> tuple[list[pb.Model], int]:
-        """The models behind a name, in order, and etcd's revision. Raises UnknownNameError."""
-        check_name(name)
-        (found,) = (await self._etcd.read([Get(self._keys.name(name))])).found
-        if not found:
+    async def resolve_name(self, name: str) -> pb.ResolveNameResponse:
+        """Return the models behind a served name.
+
+        Raises:
+            UnknownNameError: If the name does not exist.
+        """
+        check_served_name(name)
+        stored = await self._etcd.get(self._keys.name(name))
+        if stored is None:
             raise UnknownNameError(name)
-        reads = await self._etcd.read([Get(self._keys.model(f)) for f in unpack_list(found[0].value)])
-        return [unpack(pb.Model, kvs[0].value) for kvs in reads.found if kvs], reads.revision
+        result = await self._etcd.read([Get(self._keys.model(fingerprint)) for fingerprint in json.loads(stored.value)])
+        models = [pb.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
+        return pb.ResolveNameResponse(models=models, revision=result.revision)
 
-    async def set_name(self, name: str, fingerprints: Sequence[str]) -> int:
-        """Replaces the name's list; empty removes the name. Returns the revision. Raises UnknownModelError."""
-        check_name(name)
-        if len(fingerprints) > MAX_NAME_MODELS or len(set(fingerprints)) != len(fingerprints):
+    async def set_name(self, request: pb.SetNameRequest) -> pb.SetNameResponse:
+        """Replace the models behind a served name, or delete the name if the list is empty.
+
+        Raises:
+            UnknownModelError: If a model is not registered.
+        """
+        check_served_name(request.name)
+        fingerprints = list(request.fingerprints)
+        if len(fingerprints) > MAX_MODELS_PER_NAME or len(set(fingerprints)) != len(fingerprints):
             raise InvalidRequestError(
-                "fingerprints", list(fingerprints), f"expected at most {MAX_NAME_MODELS}, each once"
+                "fingerprints", fingerprints, f"expected at most {MAX_MODELS_PER_NAME}, without duplicates"
             )
-        models = [self._keys.model(check_hex(f, "fingerprint")) for f in fingerprints]
-        key = self._keys.name(name)
-        write: Operation = Put(key, pack_list(list(fingerprints))) if fingerprints else Delete(key)
-        outcome = await self._etcd.transact(
-            compare=[Exists(model) for model in models], success=[write], failure=[Get(model) for model in models]
+        for fingerprint in fingerprints:
+            check_hex("fingerprint", fingerprint)
+        model_keys = [self._keys.model(fingerprint) for fingerprint in fingerprints]
+        name_key = self._keys.name(request.name)
+        result = await self._etcd.transact(
+            compare=[Exists(key) for key in model_keys],
+            success=[Put(name_key, encode_json(fingerprints)) if fingerprints else Delete(name_key)],
+            failure=[Get(key) for key in model_keys],
         )
-        if not outcome.succeeded:
-            raise UnknownModelError([f for f, kvs in zip(fingerprints, outcome.reads, strict=True) if not kvs])
-        return outcome.revision
+        if not result.succeeded:
+            unknown = [fingerprint for fingerprint, kvs in zip(fingerprints, result.reads, strict=True) if not kvs]
+            raise UnknownModelError(unknown)
+        return pb.SetNameResponse(revision=result.revision)
 
-    async def list(self) -> tuple[list[pb.ServedName], list[pb.Model], int]:
-        """Every name (by name) and every model (by fingerprint) at one revision."""
-        outcome = await self._etcd.transact(success=[GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
-        names, models = outcome.reads
-        start = len(self._keys.names)
-        served = [pb.ServedName(name=kv.key[start:].decode(), fingerprints=unpack_list(kv.value)) for kv in names]
-        return served, [unpack(pb.Model, kv.value) for kv in models], outcome.revision
+    async def list_models(self) -> pb.ListModelsResponse:
+        """Return all served names and models from one snapshot."""
+        result = await self._etcd.read([GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
+        names, models = result.reads
+        response = pb.ListModelsResponse(revision=result.revision)
+        for kv in names:
+            response.names.add(name=kv.key.removeprefix(self._keys.names).decode(), fingerprints=json.loads(kv.value))
+        response.models.extend(pb.Model.FromString(kv.value) for kv in models)
+        return response

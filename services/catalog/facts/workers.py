@@ -1,194 +1,176 @@
-"""Worker epochs and endpoints.
+"""Register workers and keep their endpoints alive under etcd leases.
 
-An epoch is the identity of a worker *process*: max(stored + 1, unix ms), written in the same transaction that compares
-the stored one, so it grows over lost leases, etcd restarts, leader changes and a restore from a backup (the clock
-carries it past epochs that the backup has forgotten). The endpoint lies under a lease; losing the lease removes
-discovery only, and the process attaches again under its epoch, unless a larger one exists.
+An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
+`max(stored epoch + 1, Unix time in ms)`. The first term keeps epochs increasing if the clock goes back, and the second
+if etcd is restored from a backup.
 
-One transaction writes epoch, endpoint, models and names: a listed endpoint's models are always known.
+An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.errors import ServiceError
+from services.catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.errors import EtcdError
-from services.catalog.etcd.transaction import Delete, Get, KeyValue, Operation, Put, Unchanged
-from services.catalog.facts.errors import DuplicateWorkerError, InvalidRequestError, NotListedError
-from services.catalog.facts.keys import Keys, check_name, check_node, check_worker
-from services.catalog.facts.models import check_model, model_writes, name_writes
-from services.catalog.facts.races import attempts
-from services.catalog.facts.uses import day_of
-from services.catalog.facts.values import pack, pack_number, unpack, unpack_number
+from services.catalog.etcd.transaction import Delete, Get, Put, Unchanged
+from services.catalog.facts.access import retry_on_conflict
+from services.catalog.facts.models import check_model, model_value, name_value
+from services.catalog.facts.schema import Keys, day_of, encode_json, encode_proto
+from services.catalog.facts.validation import check_at_most, check_served_name, check_volume_id, check_worker_id
 
-# One transaction reads an epoch and, per model, the model and its name.
-MAX_MODELS = 32
-_FAMILIES = ("", "ipv4", "ipv6")
+MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
+_ADDRESS_FAMILIES = ("", "ipv4", "ipv6")
 
 
-@dataclass(frozen=True, slots=True)
-class Registration:
-    epoch: int
-    lease: int
-    ttl_s: int
-    revision: int
-
-
-@dataclass(frozen=True, slots=True)
-class Liveness:
-    ttl_s: int
-    latest_epoch: int
-    revision: int
-
-
-class Workers:
-    """Registers, keeps and removes workers. now_ms: unix milliseconds."""
+class WorkerRegistry:
+    """Implements Register, KeepAlive and Deregister. `now_ms` returns the Unix time in milliseconds."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, *, lease_ttl_s: int, now_ms: Callable[[], int]) -> None:
-        self._etcd, self._keys = etcd, keys
-        self._lease_ttl_s, self._now_ms = lease_ttl_s, now_ms
+        self._etcd = etcd
+        self._keys = keys
+        self._lease_ttl_s = lease_ttl_s
+        self._now_ms = now_ms
 
-    async def register(
-        self, endpoint: pb.Endpoint, models: Sequence[pb.Model], names: Sequence[str], epoch: int
-    ) -> Registration:
-        """A new process (epoch 0) or a re-attachment (its epoch).
+    async def register(self, request: pb.RegisterRequest) -> pb.RegisterResponse:
+        """Write a worker's epoch, endpoint, models and served names in one transaction.
 
-        Raises InvalidRequestError, ModelMismatchError, DuplicateWorkerError, ContendedError.
+        Raises:
+            DuplicateWorkerError: If the request carries an epoch and a newer process has registered since.
+            ModelMismatchError: If a fingerprint is already registered for a different model.
         """
-        _check_registration(endpoint, models, names)
+        _check_registration(request)
         lease, ttl_s = await self._etcd.grant_lease(self._lease_ttl_s)
         try:
-            async for _ in attempts(f"registration of {endpoint.worker}"):
-                registered = await self._try_register(endpoint, models, names, epoch, lease)
-                if registered is not None:
-                    return Registration(registered[0], lease, ttl_s, registered[1])
+            return await retry_on_conflict(
+                f"registration of {request.endpoint.worker}", partial(self._try_register, request, lease, ttl_s)
+            )
         except ServiceError:
-            # Only tidiness: it would expire by itself. (After an EtcdError there is nobody to ask.)
-            with suppress(EtcdError):
+            with suppress(EtcdError):  # The unused lease would also expire on its own.
                 await self._etcd.revoke_lease(lease)
             raise
-        raise AssertionError("attempts() raises when it ends")
 
-    async def _try_register(
-        self, endpoint: pb.Endpoint, models: Sequence[pb.Model], names: Sequence[str], asked: int, lease: int
-    ) -> tuple[int, int] | None:
-        """(epoch, revision), or None if others wrote the same keys in between."""
-        keys, behind = self._keys, _behind_names(models, names)
-        epoch_key = keys.epoch(endpoint.worker)
-        reads = [epoch_key, *(keys.model(m.fingerprint) for m in models), *(keys.name(name) for name in behind)]
-        found = [kvs[0] if kvs else None for kvs in (await self._etcd.read([Get(key) for key in reads])).found]
-        stored = unpack_number(found[0].value) if found[0] else 0
-        if asked and stored > asked:
-            raise DuplicateWorkerError(endpoint.worker, asked, stored)
-        # A stored epoch *below* the asked one is etcd restored from a backup: the process is still the newest.
-        epoch = asked or max(stored + 1, self._now_ms())
+    async def _try_register(self, request: pb.RegisterRequest, lease: int, ttl_s: int) -> pb.RegisterResponse | None:
+        keys, worker = self._keys, request.endpoint.worker
+        fingerprints = [model.fingerprint for model in request.models]
+        fingerprints_by_name: dict[str, list[str]] = {}
+        for name, fingerprint in zip(request.names, fingerprints, strict=True):
+            fingerprints_by_name.setdefault(name, []).append(fingerprint)
+        epoch_key = keys.epoch(worker)
+        read_keys = [epoch_key, *map(keys.model, fingerprints), *map(keys.name, fingerprints_by_name)]
+        stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
 
-        of_models, of_names = found[1 : 1 + len(models)], found[1 + len(models) :]
-        parts = [model_writes(keys, m, kv) for m, kv in zip(models, of_models, strict=True)]
-        parts += [name_writes(keys, n, f, kv) for (n, f), kv in zip(behind.items(), of_names, strict=True)]
-        listed = pb.Endpoint()
-        listed.CopyFrom(endpoint)
-        listed.epoch = epoch
-        listed.models[:] = [model.fingerprint for model in models]
-        operations: list[Operation] = [Put(keys.endpoint(endpoint.worker), pack(listed), lease)]
-        if stored != epoch:
-            operations.append(Put(epoch_key, pack_number(epoch)))
+        stored_epoch = int(stored[epoch_key].value) if epoch_key in stored else 0
+        # A stored epoch below the caller's is accepted: it means that etcd was restored from a backup.
+        if request.epoch and stored_epoch > request.epoch:
+            raise DuplicateWorkerError(worker, request.epoch, stored_epoch)
+        epoch = request.epoch or max(stored_epoch + 1, self._now_ms())
+
+        values = {epoch_key: encode_json(epoch)}
+        for model in request.models:
+            key = keys.model(model.fingerprint)
+            values[key] = model_value(model, stored.get(key))
+        for name, added in fingerprints_by_name.items():
+            key = keys.name(name)
+            values[key] = name_value(name, added, stored.get(key))
+        # Rewriting unchanged values would make workers of the same model conflict with each other.
+        writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
+
+        endpoint = pb.Endpoint()
+        endpoint.CopyFrom(request.endpoint)
+        endpoint.epoch = epoch
+        endpoint.models[:] = fingerprints
+        writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
         if endpoint.volume_id:
-            # Collection forgets what lies in directories that nobody has claimed for long.
-            operations.append(Put(keys.directory(endpoint.volume_id), pack_number(day_of(self._now_ms()))))
-        outcome = await self._etcd.transact(
-            compare=[_unchanged(epoch_key, found[0]), *(c for part in parts for c in part.compare)],
-            success=[*operations, *(o for part in parts for o in part.operations)],
-        )
-        return (epoch, outcome.revision) if outcome.succeeded else None
+            # This claim stops garbage collection from dropping the records of the volume's replicas.
+            writes.append(Put(keys.volume(endpoint.volume_id), encode_json(day_of(self._now_ms()))))
 
-    async def keep_alive(self, worker: str, epoch: int, lease: int) -> Liveness:
-        """Extends the lease of a listed worker. Raises NotListedError.
+        compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
+        result = await self._etcd.transact(compare=compare, success=writes)
+        if not result.succeeded:
+            return None
+        return pb.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000, revision=result.revision)
 
-        A caller whose epoch was succeeded is answered, not refused: the larger `latest_epoch` tells it to fence itself.
+    async def keep_alive(self, request: pb.KeepAliveRequest) -> pb.KeepAliveResponse:
+        """Extend a worker's lease.
+
+        A process that has been replaced gets a normal response, whose larger `latest_epoch` tells it to exit.
+
+        Raises:
+            NotRegisteredError: If the lease has expired or no longer holds the endpoint.
         """
-        check_worker(worker)
-        _check_epoch(epoch)
+        worker, epoch, lease = request.worker, request.epoch, request.lease_id
+        _check_process(worker, epoch)
         ttl_s = await self._etcd.extend_lease(lease)
-        facts = await self._etcd.read([Get(self._keys.epoch(worker)), Get(self._keys.endpoint(worker))])
-        stored, listed = facts.found
-        latest = unpack_number(stored[0].value) if stored else 0
-        if latest <= epoch and not ttl_s:
-            raise NotListedError(worker, epoch, f"lease {lease} has expired")
-        if latest <= epoch and (not listed or listed[0].lease != lease):
-            raise NotListedError(worker, epoch, f"no endpoint under lease {lease}")
-        return Liveness(ttl_s, latest, facts.revision)
+        result = await self._etcd.read([Get(self._keys.epoch(worker)), Get(self._keys.endpoint(worker))])
+        epochs, endpoints = result.reads
+        latest_epoch = int(epochs[0].value) if epochs else 0
+        if latest_epoch <= epoch:
+            if not ttl_s:
+                raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
+            if not endpoints or endpoints[0].lease != lease:
+                raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
+        return pb.KeepAliveResponse(ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, revision=result.revision)
 
-    async def deregister(self, worker: str, epoch: int) -> tuple[bool, int]:
-        """(whether an endpoint of that epoch was removed, revision). Another epoch's endpoint is left alone."""
-        check_worker(worker)
-        _check_epoch(epoch)
-        key = self._keys.endpoint(worker)
-        async for _ in attempts(f"deregistration of {worker}"):
-            reads = await self._etcd.read([Get(key)])
-            (found,) = reads.found
-            if not found or unpack(pb.Endpoint, found[0].value).epoch != epoch:
-                return False, reads.revision
-            outcome = await self._etcd.transact(compare=[Unchanged(key, found[0].mod_revision)], success=[Delete(key)])
-            if outcome.succeeded:
-                return True, outcome.revision
-        raise AssertionError("attempts() raises when it ends")
+    async def deregister(self, request: pb.DeregisterRequest) -> pb.DeregisterResponse:
+        """Remove the worker's endpoint if it belongs to the caller's epoch."""
+        _check_process(request.worker, request.epoch)
+        key = self._keys.endpoint(request.worker)
 
+        async def try_deregister() -> pb.DeregisterResponse | None:
+            current = await self._etcd.read([Get(key)])
+            stored = current.by_key().get(key)
+            if stored is None or pb.Endpoint.FromString(stored.value).epoch != request.epoch:
+                return pb.DeregisterResponse(removed=False, revision=current.revision)
+            result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
+            return pb.DeregisterResponse(removed=True, revision=result.revision) if result.succeeded else None
 
-def _behind_names(models: Sequence[pb.Model], names: Sequence[str]) -> dict[str, list[str]]:
-    behind: dict[str, list[str]] = {}
-    for model, name in zip(models, names, strict=True):
-        behind.setdefault(name, []).append(model.fingerprint)
-    return behind
+        return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
 
 
-def _unchanged(key: bytes, stored: KeyValue | None) -> Unchanged:
-    return Unchanged(key, stored.mod_revision if stored else 0)
-
-
-def _check_epoch(epoch: int) -> None:
+def _check_process(worker: str, epoch: int) -> None:
+    check_worker_id(worker)
     if epoch == 0:
-        raise InvalidRequestError("epoch", epoch, "expected the epoch that Register answered")
+        raise InvalidRequestError("epoch", epoch, "expected the epoch that Register returned")
 
 
-def _check_registration(endpoint: pb.Endpoint, models: Sequence[pb.Model], names: Sequence[str]) -> None:
-    check_worker(endpoint.worker)
-    _check_address(endpoint.address)
-    if endpoint.family not in _FAMILIES:
-        raise InvalidRequestError("family", endpoint.family, "expected ipv4, ipv6 or empty")
+def _check_registration(request: pb.RegisterRequest) -> None:
+    endpoint, models, names = request.endpoint, request.models, request.names
+    check_worker_id(endpoint.worker)
+    if not _is_address(endpoint.address):
+        raise InvalidRequestError("address", endpoint.address, "expected host:port or [v6]:port")
+    if endpoint.family not in _ADDRESS_FAMILIES:
+        raise InvalidRequestError("family", endpoint.family, "expected ipv4, ipv6 or an empty string")
     if endpoint.volume_id:
-        check_node(endpoint.volume_id)
-    if len(models) > MAX_MODELS or len(names) != len(models):
-        raise InvalidRequestError(
-            "names", len(names), f"expected one name per model, at most {MAX_MODELS} ({len(models)} models)"
-        )
-    for model in models:
+        check_volume_id(endpoint.volume_id)
+    check_at_most("models", len(models), MAX_MODELS_PER_WORKER)
+    if len(names) != len(models):
+        raise InvalidRequestError("names", list(names), f"expected one name for each of the {len(models)} models")
+    for model, name in zip(models, names, strict=True):
         check_model(model)
-    for name in names:
-        check_name(name)
+        check_served_name(name)
     fingerprints = [model.fingerprint for model in models]
     if len(set(fingerprints)) != len(fingerprints):
-        raise InvalidRequestError("models", fingerprints, "expected each fingerprint once")
+        raise InvalidRequestError("models", fingerprints, "expected distinct fingerprints")
     if endpoint.models and set(endpoint.models) != set(fingerprints):
         raise InvalidRequestError(
-            "endpoint.models", list(endpoint.models), "expected the fingerprints of `models`, or none"
+            "endpoint.models", list(endpoint.models), "expected the fingerprints of `models`, or an empty list"
         )
 
 
-def _check_address(address: str) -> None:
+def _is_address(address: str) -> bool:
     host, _, port = address.rpartition(":")
-    bracketed = host.startswith("[") and host.endswith("]")
     try:
-        if bracketed:
+        if host.startswith("[") and host.endswith("]"):
             ipaddress.IPv6Address(host[1:-1])
-        if host and (bracketed or ":" not in host) and port.isdigit() and 0 < int(port) < 65_536:
-            return
+        elif not host or ":" in host:
+            return False
+        return port.isdigit() and 0 < int(port) < 65_536
     except ValueError:
-        pass
-    raise InvalidRequestError("address", address, "expected host:port or [v6]:port")
+        return False

@@ -1,14 +1,15 @@
-"""Collection: what nobody needs is removed, facts before bytes, leaves before parents, and nothing that is still
-needed.
+"""Garbage collection, and the other jobs that reconcile etcd with the bucket: purge, repair and rebuild.
 
-The order of a run, each step of which may be the last one before a crash, and is then simply taken again:
+`collector` takes the cluster-wide `lock` and drives these phases, which share the state in `run`:
 
-1. the lock (`lock.py`): one collection at a time; every write of a run is conditional on it;
-2. marking (`marking.py`, pure): over one snapshot of chunks, uses and pins, with the cut-off read before;
-3. facts (`facts.py`): the marked chunks, deepest first, each in a transaction conditional on everything it was marked
-by;
-4. orphans (`orphans.py`): objects in the bucket that no fact names and no garbage record lists get one;
-5. bytes (`objects.py`): objects whose grace period is over;
-6. directories (`directories.py`): replica facts of chunk directories that no worker claims any more;
-7. decisions (`decisions.py`): batches past their retention.
+1. `chunks` removes the chunk records that `marking` selects, children first. `tails` finds superseded tails for it.
+2. `objects` finds orphaned objects, and deletes unreferenced objects after a grace period.
+3. `volumes` drops the replica records of SSD volumes that no worker uses any more.
+4. `decisions` deletes old routing decisions.
+5. `objects` aborts abandoned multipart uploads.
+
+Records are removed before their objects, so a run can crash at any point and the next run finishes its work.
+
+`repair` finds records whose objects are missing, and `rebuild` recreates records from objects. `ownership` prevents
+deletions when etcd and the bucket do not belong together.
 """

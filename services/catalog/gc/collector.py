@@ -1,41 +1,61 @@
-"""Collections, purges and repairs from beginning to end, as streams of progress."""
+"""Run garbage collection, purge and repair phase by phase, and stream their progress."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack
+import os
+import random
+import socket
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, nullcontext
 
-from libs.continuation.keys import KEY_VERSION, parse_key
-from libs.continuation.tenancy import OWNER_BYTES
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.s3.async_client import AsyncS3Client
+from libs.s3.errors import StoreError
+from libs.service.errors import ServiceError
+from libs.service.logs import get_logger
+from services.catalog.errors import BucketNotOwnedError, CollectionRunningError
 from services.catalog.etcd.client import EtcdClient
-from services.catalog.facts.errors import BucketNotProvenError
-from services.catalog.facts.keys import Keys, check_hex
-from services.catalog.facts.retentions import Retentions
-from services.catalog.facts.uses import day_of
-from services.catalog.gc import decisions, directories, losses, orphans, uploads
-from services.catalog.gc.facts import Removal, models, snapshot
-from services.catalog.gc.lock import LEASE_S, holding
-from services.catalog.gc.marking import Fact, Marked, Rule, by_loss, by_owner, by_retention, mark
-from services.catalog.gc.objects import delete_due
-from services.catalog.gc.ownership import BucketOwnership
-from services.catalog.gc.run import Limits, Reached, Run, Step, unobserved
-from services.catalog.gc.tails import superseded
+from services.catalog.etcd.errors import EtcdError
+from services.catalog.facts.retention import Retentions
+from services.catalog.facts.schema import Keys
+from services.catalog.facts.validation import check_filters, check_owner
+from services.catalog.gc.chunks import ChunkRemover, list_fingerprints, snapshot_chunks
+from services.catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
+from services.catalog.gc.lock import collection_lock
+from services.catalog.gc.marking import (
+    ChunkInfo,
+    ExpiryRule,
+    MarkedChunk,
+    expire_by_retention,
+    expire_lost,
+    expire_owner,
+    mark,
+)
+from services.catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
+from services.catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
+from services.catalog.gc.repair import MissingObjectSearch
+from services.catalog.gc.run import GcPolicy, Phase, Run, Step
+from services.catalog.gc.tails import find_superseded_tails
+from services.catalog.gc.volumes import remove_unclaimed_volumes
+from services.catalog.metrics import CatalogMetrics
 
-# A publication under way may add chunks behind a purge's back; each pass takes what the last one missed.
-_PURGE_PASSES = 10
-# Some ten milliseconds of marking.
-_MANY = 10_000
+log = get_logger(__name__)
+
+# Workers can publish more of the owner's chunks during a purge, so it repeats until a pass finds none.
+_MAX_PURGE_PASSES = 10
 
 
 class Collector:
-    """Args:
-    claimed: the chunk directories that registered workers claim, newest knowledge.
-    now_ms: unix milliseconds.
-    holder: who is said to hold the lock.
-    reached: told what has just been done, before the next effect; for tests that end the process there.
+    """Implements CollectGarbage, Purge and Repair.
+
+    Each job yields progress messages, the last of which has `done` set. Except in a dry run, a job raises
+    `CollectionRunningError` if another job holds the lock and `CollectionInterruptedError` if it loses the lock.
+
+    Args:
+        claimed_volumes: Returns the ids of the SSD volumes of all registered workers.
+        now_ms: Returns the Unix time in milliseconds.
     """
 
     def __init__(
@@ -43,152 +63,172 @@ class Collector:
         etcd: EtcdClient,
         keys: Keys,
         store: AsyncS3Client,
+        metrics: CatalogMetrics,
         retentions: Retentions,
-        limits: Limits,
+        policy: GcPolicy,
         *,
-        claimed: Callable[[], frozenset[str]],
+        claimed_volumes: Callable[[], frozenset[str]],
         now_ms: Callable[[], int],
-        holder: str,
-        lease_s: int = LEASE_S,
-        reached: Reached = unobserved,
     ) -> None:
-        self._etcd, self._keys, self._store, self._retentions, self._limits = etcd, keys, store, retentions, limits
-        self._claimed, self._now_ms, self._holder, self._lease_s = claimed, now_ms, holder, lease_s
-        self._reached = reached
-        self.ownership = BucketOwnership(etcd, keys, store)
+        self._etcd = etcd
+        self._keys = keys
+        self._store = store
+        self._metrics = metrics
+        self._retentions = retentions
+        self._policy = policy
+        self._claimed_volumes = claimed_volumes
+        self._now_ms = now_ms
+        self._ownership = BucketOwnership(etcd, keys, store)
 
-    async def collect(self, dry: bool) -> AsyncGenerator[pb.CollectGarbageResponse]:
-        """Progress, the last message `done`. Raises CollectionRunningError, CollectionLostError."""
-        async with AsyncExitStack() as stack:
-            run = await self._begin(stack, dry)
-            owned = await self.ownership.owned(write=not dry)
-            for phase, work in (
-                ("facts", self._facts(run)),
-                ("orphans", orphans.condemn(run, pb.COLLECT_REASON_UNNAMED) if owned else _nothing()),
-                ("bytes", delete_due(run, pb.COLLECT_REASON_UNNAMED)),
-                ("directories", directories.forget(run, self._claimed())),
-                ("decisions", decisions.forget(run)),
-                ("uploads", uploads.give_up(run) if owned else _nothing()),
-            ):
-                run.phase = phase
-                async for _ in work:
-                    yield run.report()
-            last = run.report()
-            last.done, last.revision = True, (await self._etcd.read([])).revision
-            last.bucket_of_another = not owned
-        yield last
+    async def collect(self, request: pb.CollectGarbageRequest) -> AsyncGenerator[pb.CollectGarbageResponse]:
+        """Remove everything that has expired."""
+        async with self._start_run(request.dry_run) as run:
+            owns_bucket = await self._ownership.claim(dry_run=request.dry_run)
+            for name, phase in self._phases(run, owns_bucket):
+                async for _ in phase:
+                    yield pb.CollectGarbageResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+            revision = await self._etcd.revision()
+        # The lock is released first, so that a client can start another job as soon as it sees `done`.
+        yield pb.CollectGarbageResponse(
+            collected=run.take_reported(),
+            totals=run.totals,
+            done=True,
+            bucket_owner_mismatch=not owns_bucket,
+            revision=revision,
+        )
 
-    async def purge(self, owner: str, dry: bool, include_pinned: bool) -> AsyncGenerator[pb.PurgeResponse]:
-        """Progress, the last message `done`. Raises InvalidRequestError and as `collect`."""
-        check_hex(owner, "owner", OWNER_BYTES)
-        pinned, told = 0, set[str]()
-        async with AsyncExitStack() as stack:
-            run = await self._begin(stack, dry)
-            for _ in range(1 if dry else _PURGE_PASSES):
-                before = run.totals.chunks_removed
-                run.phase, pinned = "facts", 0
-                for fingerprint in await models(run):
-                    facts = await snapshot(run, fingerprint, owner)
-                    marked = await _marked(facts, by_owner(owner), keep_pinned=not include_pinned)
-                    pinned += len(facts) - len(marked)
-                    removal = Removal(run, fingerprint, keep_pinned=not include_pinned, at_once=True)
-                    async for _ in removal.remove(marked):
-                        yield _purged(run)
-                    told |= removal.told
-                run.phase = "bytes"
-                async for _ in self._bytes_of(run, owner):
-                    yield _purged(run)
-                if run.totals.chunks_removed == before:
+    def _phases(self, run: Run, owns_bucket: bool) -> Iterator[tuple[str, Phase]]:
+        """List the phases in order. Those that delete objects unknown to etcd require ownership of the bucket."""
+        yield "chunks", self._remove_expired_chunks(run)
+        if owns_bucket:
+            yield "orphans", record_orphans(run)
+        yield "objects", delete_due_objects(run)
+        yield "volumes", remove_unclaimed_volumes(run, self._claimed_volumes())
+        yield "decisions", remove_expired_decisions(run)
+        if owns_bucket:
+            yield "decisions", remove_unindexed_decisions(run)
+            yield "uploads", abort_stale_uploads(run)
+
+    async def _remove_expired_chunks(self, run: Run) -> Phase:
+        overrides, _ = await self._retentions.read_overrides()
+        for fingerprint in await list_fingerprints(run):
+            chunks = await snapshot_chunks(run, fingerprint)
+            yield
+            superseded = await find_superseded_tails(run, fingerprint, chunks)
+            rule = expire_by_retention(run.today, self._retentions.default, overrides, superseded)
+            marked = await _mark_in_thread(run, chunks, rule, keep_pinned=True)
+            async for _ in ChunkRemover(run, fingerprint).remove(marked):
+                yield
+
+    async def purge(self, request: pb.PurgeRequest) -> AsyncGenerator[pb.PurgeResponse]:
+        """Remove one owner's chunks and objects regardless of their age and without a grace period."""
+        owner, keep_pinned = request.owner, not request.include_pinned
+        check_owner(owner)
+        notified_volumes: set[str] = set()
+        async with self._start_run(request.dry_run) as run:
+            for _pass in range(1 if run.dry_run else _MAX_PURGE_PASSES):
+                removed_before, kept = run.totals.chunks_removed, 0
+                for fingerprint in await list_fingerprints(run):
+                    chunks = await snapshot_chunks(run, fingerprint, owner)
+                    marked = await _mark_in_thread(run, chunks, expire_owner(owner), keep_pinned=keep_pinned)
+                    kept += len(chunks) - len(marked)
+                    remover = ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True)
+                    async for _ in remover.remove(marked):
+                        yield pb.PurgeResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+                    notified_volumes |= remover.notified_volumes
+                async for _ in _purge_objects(run, owner):
+                    yield pb.PurgeResponse(phase="objects", collected=run.take_reported(), totals=run.totals)
+                if run.totals.chunks_removed == removed_before:
                     break
-            last = _purged(run)
-            last.done, last.pinned, last.volume_ids[:] = True, pinned, sorted(told)
-            last.revision = (await self._etcd.read([])).revision
-        yield last
+            revision = await self._etcd.revision()
+        yield pb.PurgeResponse(
+            totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes), revision=revision
+        )
 
-    async def repair(self, fingerprint: str, owner: str, dry: bool) -> AsyncGenerator[pb.RepairResponse]:
-        """Progress, the last message `done`. Raises BucketNotProvenError, InvalidRequestError and as `collect`."""
-        if fingerprint:
-            check_hex(fingerprint, "fingerprint")
-        if owner:
-            check_hex(owner, "owner", OWNER_BYTES)
+    async def repair(self, request: pb.RepairRequest) -> AsyncGenerator[pb.RepairResponse]:
+        """Remove chunks whose objects are missing, together with their descendants and pins.
+
+        Raises:
+            BucketNotOwnedError: If the bucket's ownership marker is missing or does not match.
+        """
+        check_filters(request.fingerprint, request.owner)
         pinned = 0
-        async with AsyncExitStack() as stack:
-            run = await self._begin(stack, dry)
-            await self._prove()
-            for of in [fingerprint] if fingerprint else await models(run):
-                run.phase = "objects"
-                search = losses.Search(run, of, owner)
-                async for _ in search.run():
-                    yield _repaired(run, search)
-                run.phase = "facts"
-                # Looked at again: what has come back since is no loss. And still in our own bucket: one that went away
-                # as a whole answers "not found" too.
-                lost = await search.confirmed()
-                await self._prove()
-                facts = await snapshot(run, of, owner) if lost else []
-                marked = await _marked(facts, by_loss(lost), keep_pinned=False)
-                pinned += sum(one.fact.pinned for one in marked)
-                await run.reached(Step.MARKED)
-                async for _ in Removal(run, of, keep_pinned=False).remove(marked):
-                    yield _repaired(run, search)
-                yield _repaired(run, search)
-            last = pb.RepairResponse(phase=run.phase, totals=run.totals, done=True, pinned=pinned)
-            last.revision = (await self._etcd.read([])).revision
-        yield last
+        async with self._start_run(request.dry_run) as run:
+            await self._require_ownership()
+            fingerprints = [request.fingerprint] if request.fingerprint else await list_fingerprints(run)
+            for fingerprint in fingerprints:
+                search = MissingObjectSearch(run, fingerprint, request.owner)
+                async for missing in search.scan():
+                    yield pb.RepairResponse(phase="objects", missing=missing, totals=run.totals)
+                lost = await search.confirm()
+                # A bucket that disappeared during the search would have answered "not found" for every object.
+                await self._require_ownership()
+                chunks = await snapshot_chunks(run, fingerprint, request.owner) if lost else []
+                marked = await _mark_in_thread(run, chunks, expire_lost(lost), keep_pinned=False)
+                pinned += sum(chunk.info.pinned for chunk in marked)
+                async for _ in ChunkRemover(run, fingerprint, keep_pinned=False).remove(marked):
+                    yield pb.RepairResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+            revision = await self._etcd.revision()
+        yield pb.RepairResponse(totals=run.totals, done=True, pinned=pinned, revision=revision)
 
-    async def _prove(self) -> None:
-        if not await self.ownership.is_verified():
-            raise BucketNotProvenError(self._store.config.bucket)
+    async def _require_ownership(self) -> None:
+        if not await self._ownership.is_verified():
+            raise BucketNotOwnedError(self._store.config.bucket)
 
-    async def _begin(self, stack: AsyncExitStack, dry: bool) -> Run:
-        held = None
-        if not dry:
-            held = await stack.enter_async_context(holding(self._etcd, self._keys, self._holder, self._lease_s))
-            await self._reached(Step.LOCKED)
-        # The cut-off is read before anything is marked: what is used or unnamed later is judged by the next run.
-        return Run(self._etcd, self._keys, self._store, self._limits, held, self._now_ms(), dry, reached=self._reached)
+    @asynccontextmanager
+    async def _start_run(self, dry_run: bool) -> AsyncIterator[Run]:
+        holder = f"{socket.gethostname()} (pid {os.getpid()})"
+        async with nullcontext() if dry_run else collection_lock(self._etcd, self._keys, holder) as lock:
+            run = Run(self._etcd, self._keys, self._store, self._metrics, self._policy, lock, self._now_ms())
+            run.reached(Step.LOCKED)
+            yield run
 
-    async def _facts(self, run: Run) -> AsyncIterator[None]:
-        owners, _ = await self._retentions.read()
-        for fingerprint in await models(run):
-            facts = await snapshot(run, fingerprint)
+
+async def _mark_in_thread(
+    run: Run, chunks: list[ChunkInfo], rule: ExpiryRule, *, keep_pinned: bool
+) -> list[MarkedChunk]:
+    # Marking a million chunks takes seconds, during which the event loop must keep serving lookups.
+    marked = await asyncio.to_thread(mark, chunks, rule, keep_pinned=keep_pinned)
+    run.reached(Step.MARKED)
+    return marked
+
+
+async def _purge_objects(run: Run, owner: str) -> Phase:
+    for fingerprint in await list_fingerprints(run):
+        async for _ in record_orphans(run, f"{CHUNK_OBJECTS_PREFIX}{fingerprint}/{owner}/", purge=True):
             yield
-            tails = await superseded(run, fingerprint, facts)
-            rule = by_retention(day_of(run.now_ms), self._retentions.standard, owners, tails)
-            marked = await _marked(facts, rule)
-            await run.reached(Step.MARKED)
-            async for _ in Removal(run, fingerprint).remove(marked):
-                yield
-
-    async def _bytes_of(self, run: Run, owner: str) -> AsyncIterator[None]:
-        """Every object of the owner that no fact names, whatever its age."""
-        for fingerprint in await models(run):
-            prefix = f"{KEY_VERSION}/{fingerprint}/{owner}/"
-            async for _ in orphans.condemn(run, pb.COLLECT_REASON_PURGED, prefix, whatever_age=True):
-                yield
-        async for _ in delete_due(run, pb.COLLECT_REASON_PURGED, lambda key: parse_key(key).owner == owner):
-            yield
-
-
-async def _marked(facts: Sequence[Fact], rule: Rule, *, keep_pinned: bool = True) -> list[Marked]:
-    """On a thread where it takes long: look-ups are answered meanwhile."""
-    if len(facts) < _MANY:
-        return mark(facts, rule, keep_pinned=keep_pinned)
-    return await asyncio.to_thread(mark, facts, rule, keep_pinned=keep_pinned)
-
-
-async def _nothing() -> AsyncIterator[None]:
-    """In place of a phase that must not be."""
-    for _ in ():
+    async for _ in delete_due_objects(run, purged_owner=owner):
         yield
 
 
-def _purged(run: Run) -> pb.PurgeResponse:
-    report = run.report()
-    return pb.PurgeResponse(phase=report.phase, collected=report.collected, totals=report.totals)
+async def collect_periodically(collector: Collector, interval_s: float) -> None:
+    """Collect garbage about every `interval_s` seconds until cancelled.
+
+    Every catalog process runs this loop. Jitter spreads their attempts, and the lock prevents overlaps.
+    """
+    while True:
+        await asyncio.sleep(interval_s * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+        started = time.monotonic()
+        try:
+            async with aclosing(collector.collect(pb.CollectGarbageRequest())) as messages:
+                async for message in messages:
+                    if message.done:
+                        _log_result(message, time.monotonic() - started)
+        except CollectionRunningError:
+            pass
+        except (ServiceError, EtcdError, StoreError) as error:
+            log.warning("garbage collection failed", error=str(error), retry_within_s=interval_s * 1.5)
 
 
-def _repaired(run: Run, search: losses.Search) -> pb.RepairResponse:
-    report = run.report()
-    missing, search.fresh = search.fresh, []
-    return pb.RepairResponse(phase=report.phase, missing=missing, collected=report.collected, totals=report.totals)
+def _log_result(result: pb.CollectGarbageResponse, seconds: float) -> None:
+    if result.bucket_owner_mismatch:
+        log.warning(OWNER_MISMATCH_WARNING)
+    log.info(
+        "garbage collection finished",
+        seconds=round(seconds, 1),
+        chunks_examined=result.totals.chunks_examined,
+        chunks_removed=result.totals.chunks_removed,
+        objects_removed=result.totals.objects_removed,
+        bytes_removed=result.totals.bytes_removed,
+        objects_waiting=result.totals.objects_waiting,
+    )

@@ -1,67 +1,57 @@
-"""Decisions past their retention: the index entry first, then the sealed object; and objects without an entry."""
+"""Delete old batches of routing decisions. Each batch is an object in the bucket with an index entry in etcd."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import ListedObject
-from services.catalog.etcd.transaction import Delete, Get, KeyValue
-from services.catalog.facts.decisions import day_text, object_key
-from services.catalog.facts.uses import day_of
-from services.catalog.gc.run import Run, Step
-from services.catalog.parallel import gather
+from services.catalog.etcd.transaction import Delete, Get
+from services.catalog.facts.decisions import (
+    DECISIONS_PREFIX,
+    DECISIONS_SUFFIX,
+    batch_index_key,
+    batch_object_key,
+    sortable_day,
+)
+from services.catalog.gc.run import Phase, Run, Step
+from services.catalog.parallel import batched, gather
 
-_PER_TRANSACTION = 50
-_PREFIX, _SUFFIX = "decisions/", ".jsonl"
+_BATCHES_PER_TRANSACTION = 50
 
 
-async def forget(run: Run) -> AsyncIterator[None]:
-    """Yields after each page."""
-    cut_off = day_text(max(0, day_of(run.now_ms) - run.limits.decision_days))
+async def remove_expired_decisions(run: Run) -> Phase:
+    """Delete the batches older than `decision_days`, each index entry before its object."""
+    first_kept_key = run.keys.decision(sortable_day(max(0, run.today - run.policy.decision_days)), "")
     async for page in run.etcd.scan(run.keys.decisions):
-        old = [kv for kv in page if run.keys.relative(kv.key)[1] < cut_off]
-        for i in range(0, len(old), _PER_TRANSACTION):
-            await _batches(run, old[i : i + _PER_TRANSACTION])
+        expired = [kv.key for kv in page if kv.key < first_kept_key]
+        for index_keys in batched(expired, _BATCHES_PER_TRANSACTION):
+            if not run.dry_run:
+                await run.write([], [Delete(key) for key in index_keys])
+                run.reached(Step.DECISIONS_UNINDEXED)
+            await _delete_objects(run, [batch_object_key(run.keys, key) for key in index_keys])
             yield
-        if len(old) < len(page):
+        if len(expired) < len(page):  # Keys sort by day, so all remaining batches are newer.
             break
-    async for listed in run.store.list(_PREFIX):
-        await _unindexed(run, listed)
+
+
+async def remove_unindexed_decisions(run: Run) -> Phase:
+    """Delete objects without an index entry, which a crash during an append or a deletion leaves behind."""
+    async for page in run.store.list(DECISIONS_PREFIX):
+        candidates = [
+            listed.key
+            for listed in page
+            if listed.key.endswith(DECISIONS_SUFFIX) and run.grace_ended(listed.modified_ms)
+        ]
+        index = await run.etcd.read([Get(batch_index_key(run.keys, key)) for key in candidates])
+        await _delete_objects(run, [key for key, kvs in zip(candidates, index.reads, strict=True) if not kvs])
         yield
 
 
-async def _batches(run: Run, old: Sequence[KeyValue]) -> None:
-    keys = []
-    for kv in old:
-        _, day, batch = run.keys.relative(kv.key)
-        keys.append(object_key(day, batch))
-    if not run.dry:
-        await run.write([], [Delete(kv.key) for kv in old])
-        await run.reached(Step.DECISIONS_UNINDEXED)
-        await gather(run.store.remove(key) for key in keys)
-        await run.reached(Step.DECISIONS_DELETED)
-    _count(run, keys)
-
-
-async def _unindexed(run: Run, listed: Sequence[ListedObject]) -> None:
-    """What a crash between object and entry left behind, either way round."""
-    old = [
-        item for item in listed if item.key.endswith(_SUFFIX) and item.modified_ms + run.limits.grace_ms <= run.now_ms
-    ]
-    indexed = await run.etcd.read([Get(_index_key(run, item.key)) for item in old]) if old else None
-    doomed = [item.key for item, kvs in zip(old, indexed.found if indexed else (), strict=True) if not kvs]
-    if doomed and not run.dry:
-        run.check()
-        await gather(run.store.remove(key) for key in doomed)
-        await run.reached(Step.DECISIONS_DELETED)
-    _count(run, doomed)
-
-
-def _index_key(run: Run, key: str) -> bytes:
-    return run.keys.decisions + key.removeprefix(_PREFIX).removesuffix(_SUFFIX).encode()
-
-
-def _count(run: Run, keys: Sequence[str]) -> None:
-    run.totals.decisions_removed += len(keys)
-    run.fresh.extend(pb.Collected(reason=pb.COLLECT_REASON_OLD_DECISIONS, key=key) for key in keys)
+async def _delete_objects(run: Run, object_keys: Sequence[str]) -> None:
+    if object_keys and not run.dry_run:
+        run.check_lock()
+        await gather(run.store.remove(key) for key in object_keys)
+        run.reached(Step.DECISIONS_DELETED)
+    run.totals.decisions_removed += len(object_keys)
+    for key in object_keys:
+        run.report(pb.Collected(reason=pb.COLLECT_REASON_OLD_DECISIONS, key=key))

@@ -1,9 +1,8 @@
-"""One collection at a time in the cluster: a key under a lease.
+"""The etcd lock that allows one garbage collection, purge or repair at a time in the cluster.
 
-The holder extends the lease in the background and keeps a deadline of its own, counted from the moment a request was
-sent; past it `check` fails, before etcd would give the lock away. And every write of a collection compares the lock's
-key with what it was when taken, so that not even a process that slept through its lease can write. Only the deletion of
-an object cannot be conditional: the store's timeout, shorter than the lease, bounds how late one may arrive.
+The lock is a key under a lease. Every etcd write of the holder is conditional on that key, which fences a holder that
+was paused until its lease expired. Object deletions cannot be conditional, so the holder also checks a local deadline
+that ends before the lease does. Tombstones (`facts/garbage.py`) cover a deletion that arrives late nevertheless.
 """
 
 from __future__ import annotations
@@ -12,67 +11,73 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 
 from libs.supervision import spawn
+from services.catalog.errors import CollectionInterruptedError, CollectionRunningError
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.errors import EtcdError, EtcdLeaseError
 from services.catalog.etcd.transaction import Get, Put, Unchanged
-from services.catalog.facts.errors import CollectionLostError, CollectionRunningError
-from services.catalog.facts.keys import Keys
+from services.catalog.facts.schema import Keys
 
-LEASE_S = 15
+LEASE_TTL_S = 15
 
 
-class Held:
-    """The lock as held. `comparison` goes into every transaction."""
+@dataclass(slots=True)
+class HeldLock:
+    """An acquired lock.
 
-    def __init__(self, key: bytes, revision: int, deadline: float) -> None:
-        self.comparison = Unchanged(key, revision)
-        self.deadline = deadline
+    Attributes:
+        fence: The comparison that every transaction of the holder must include.
+        deadline: The earliest `time.monotonic` value at which the lease could expire.
+    """
+
+    fence: Unchanged
+    deadline: float
 
     def check(self) -> None:
-        """Raises CollectionLostError once the lease may have expired."""
+        """Raise `CollectionInterruptedError` if the lease may have expired."""
         if time.monotonic() >= self.deadline:
-            raise CollectionLostError("its lock's lease could not be extended in time")
+            raise CollectionInterruptedError("the lock's lease could not be extended in time")
 
 
 @asynccontextmanager
-async def holding(etcd: EtcdClient, keys: Keys, holder: str, lease_s: int = LEASE_S) -> AsyncIterator[Held]:
-    """Holds the lock within the block. Raises CollectionRunningError if another does."""
-    sent = time.monotonic()
-    lease, ttl_s = await etcd.grant_lease(lease_s)
+async def collection_lock(etcd: EtcdClient, keys: Keys, holder: str) -> AsyncIterator[HeldLock]:
+    """Hold the lock and keep extending its lease. `holder` describes this process in other processes' errors.
+
+    Raises:
+        CollectionRunningError: If the lock is already held.
+    """
+    requested_at = time.monotonic()
+    lease, ttl_s = await etcd.grant_lease(LEASE_TTL_S)
     key = keys.collection_lock
     try:
-        outcome = await etcd.transact(
+        result = await etcd.transact(
             compare=[Unchanged(key, 0)], success=[Put(key, holder.encode(), lease)], failure=[Get(key)]
         )
-        if not outcome.succeeded:
-            found = outcome.reads[0]
-            raise CollectionRunningError(found[0].value.decode() if found else "another replica")
-        held = Held(key, outcome.revision, sent + ttl_s)
-        extending = spawn(_extend(etcd, lease, held, ttl_s), name="collection lease")
+        if not result.succeeded:
+            raise CollectionRunningError(result.reads[0][0].value.decode())
+        lock = HeldLock(Unchanged(key, result.revision), requested_at + ttl_s)
+        keep_alive = spawn(_keep_alive(etcd, lease, lock, ttl_s), name="collection lease")
         try:
-            yield held
+            yield lock
         finally:
-            extending.cancel()
-            await asyncio.wait({extending})
+            keep_alive.cancel()
+            await asyncio.wait({keep_alive})
     finally:
-        # Tidiness: it would expire by itself.
-        with suppress(EtcdError):
+        with suppress(EtcdError):  # If this fails, the lock is released when the lease expires.
             await etcd.revoke_lease(lease)
 
 
-async def _extend(etcd: EtcdClient, lease: int, held: Held, ttl_s: int) -> None:
-    while True:
+async def _keep_alive(etcd: EtcdClient, lease: int, lock: HeldLock, ttl_s: int) -> None:
+    remaining_s = ttl_s
+    while remaining_s > 0:
         await asyncio.sleep(ttl_s / 4)
-        sent = time.monotonic()
+        requested_at = time.monotonic()
         try:
-            left_s = await etcd.extend_lease(lease)
+            remaining_s = await etcd.extend_lease(lease)
         except EtcdLeaseError:
-            left_s = 0
+            remaining_s = 0
         except EtcdError:
             continue
-        if left_s <= 0:
-            held.deadline = 0.0
-            return
-        held.deadline = sent + left_s
+        lock.deadline = requested_at + remaining_s

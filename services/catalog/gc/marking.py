@@ -1,109 +1,105 @@
-"""Which chunks go: a pure function over one model's facts.
+"""Decide which of a model's chunks to remove. This module does no I/O.
 
-A chunk may go when it has expired by lack of use, by age, or as a tail whose full chunk exists; it goes when besides
-nothing keeps it: no pin, and no chunk after it in its chain that stays. So what stays is prefix-closed, and what goes,
-deepest first, consists of leaves at every moment. Age is inherited: a chunk past its maximal age takes with it all that
-follows, however young, because it cannot go before. So are lost bytes: nobody restores past a chunk that is not there.
+Chunks form trees in which each chunk continues its parent's tokens and is useless without it. An `ExpiryRule` says
+which chunks have expired, and `mark` selects those that are not pinned and have no descendant that is kept.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.facts.retentions import Keeping
+from services.catalog.facts.retention import RetentionLimits
+
+# These reasons also expire all descendants, which would otherwise keep the chunk alive.
+_INHERITED_REASONS = frozenset({pb.COLLECT_REASON_AGE, pb.COLLECT_REASON_OBJECT_MISSING})
 
 
 @dataclass(slots=True)
-class Fact:
-    """A chunk as marking needs it. Hashes raw; days since 1970-01-01; revisions of the chunk's and its use's keys."""
+class ChunkInfo:
+    """A compact summary of a chunk, since all chunks of a model are in memory during marking.
+
+    Attributes:
+        hash: The chunk's hash as raw bytes.
+        parent: The parent's hash as raw bytes.
+        start: Position of the first token.
+        owner: Hex id of the tenant.
+        created_day: Day of publication, counted from 1970-01-01.
+        revision: etcd revision of the chunk's record.
+        tail: Whether this is a partial chunk at the end of a sequence.
+        last_use_day: Day of the last use, or 0.
+        use_revision: etcd revision of the usage record, or 0 if there is none.
+        pinned: Whether the chunk itself has a pin.
+    """
 
     hash: bytes
     parent: bytes
     start: int
-    end: int
     owner: str
     created_day: int
     revision: int
     tail: bool = False
-    use_day: int = 0
+    last_use_day: int = 0
     use_revision: int = 0
     pinned: bool = False
 
-    @property
-    def used_day(self) -> int:
-        return max(self.created_day, self.use_day)
-
 
 @dataclass(frozen=True, slots=True)
-class Marked:
-    """A chunk to remove, and why."""
+class MarkedChunk:
+    """A chunk selected for removal."""
 
-    fact: Fact
+    info: ChunkInfo
     reason: pb.CollectReason
 
 
-_INHERITED = frozenset({pb.COLLECT_REASON_AGE, pb.COLLECT_REASON_BYTES_GONE})
-
-Rule = Callable[[Fact], "pb.CollectReason | None"]
-"""Why a chunk may go by itself, if it may."""
+ExpiryRule = Callable[[ChunkInfo], "pb.CollectReason | None"]
+"""Returns the reason why a chunk has expired, or `None` if it has not."""
 
 
-def by_retention(today: int, standard: Keeping, owners: Mapping[str, Keeping], superseded: frozenset[bytes]) -> Rule:
-    """Superseded tails, and what its owner's retention lets go."""
+def expire_by_retention(
+    today: int, default: RetentionLimits, overrides: Mapping[str, RetentionLimits], superseded: Collection[bytes]
+) -> ExpiryRule:
+    """Expire superseded tails and chunks past their owner's limits. `overrides` is keyed by owner id."""
 
-    def rule(fact: Fact) -> pb.CollectReason | None:
-        keeping = owners.get(fact.owner, standard)
-        if keeping.max_age_days and today - fact.created_day >= keeping.max_age_days:
+    def rule(chunk: ChunkInfo) -> pb.CollectReason | None:
+        limits = overrides.get(chunk.owner, default)
+        if limits.max_age_days and today - chunk.created_day >= limits.max_age_days:
             return pb.COLLECT_REASON_AGE
-        if fact.hash in superseded:
+        if chunk.hash in superseded:
             return pb.COLLECT_REASON_SUPERSEDED
-        if keeping.idle_days and today - fact.used_day >= keeping.idle_days:
+        if limits.idle_days and today - max(chunk.created_day, chunk.last_use_day) >= limits.idle_days:
             return pb.COLLECT_REASON_IDLE
         return None
 
     return rule
 
 
-def by_owner(owner: str) -> Rule:
-    """Everything of one owner."""
-    return lambda fact: pb.COLLECT_REASON_PURGED if fact.owner == owner else None
+def expire_owner(owner: str) -> ExpiryRule:
+    """Expire all chunks of one owner."""
+    return lambda chunk: pb.COLLECT_REASON_PURGED if chunk.owner == owner else None
 
 
-def by_loss(lost: Mapping[bytes, int]) -> Rule:
-    """Chunks with an object that is not there: raw hash → revision of the fact that names it."""
-    return lambda fact: pb.COLLECT_REASON_BYTES_GONE if lost.get(fact.hash) == fact.revision else None
+def expire_lost(lost: Mapping[bytes, int]) -> ExpiryRule:
+    """Expire chunks with a missing object, given as {hash: revision}, unless they have been rewritten since."""
+    return lambda chunk: pb.COLLECT_REASON_OBJECT_MISSING if lost.get(chunk.hash) == chunk.revision else None
 
 
-def mark(facts: Iterable[Fact], rule: Rule, *, keep_pinned: bool = True) -> list[Marked]:
-    """What goes, children before their parents."""
-    by_start = sorted(facts, key=lambda fact: (fact.start, fact.hash))
+def mark(chunks: Iterable[ChunkInfo], rule: ExpiryRule, *, keep_pinned: bool = True) -> list[MarkedChunk]:
+    """Return the chunks to remove, children first, so that stopping midway leaves no chunk without its parent."""
+    parents_first = sorted(chunks, key=lambda chunk: (chunk.start, chunk.hash))
     expired: dict[bytes, pb.CollectReason] = {}
-    for fact in by_start:  # parents first
-        reason = rule(fact)
-        above = expired.get(fact.parent) if fact.start else None
-        if above in _INHERITED:
-            reason = above
+    for chunk in parents_first:
+        parent_reason = expired.get(chunk.parent) if chunk.start else None
+        reason = parent_reason if parent_reason in _INHERITED_REASONS else rule(chunk)
         if reason is not None:
-            expired[fact.hash] = reason
-    kept: set[bytes] = set()
-    marked: list[Marked] = []
-    for fact in reversed(by_start):  # children first
-        found = expired.get(fact.hash)
-        if found is None or (fact.pinned and keep_pinned) or fact.hash in kept:
-            # Of a root, which is no chunk, nothing is looked up.
-            kept.add(fact.parent)
+            expired[chunk.hash] = reason
+
+    has_kept_child: set[bytes] = set()
+    marked: list[MarkedChunk] = []
+    for chunk in reversed(parents_first):
+        if chunk.hash not in expired or (chunk.pinned and keep_pinned) or chunk.hash in has_kept_child:
+            has_kept_child.add(chunk.parent)
         else:
-            marked.append(Marked(fact, found))
+            marked.append(MarkedChunk(chunk, expired[chunk.hash]))
     return marked
-
-
-def tails_in_question(facts: Sequence[Fact]) -> dict[bytes, list[Fact]]:
-    """Parents that have tails and full chunks under them: parent → its full children. Hashes raw."""
-    with_tail = {fact.parent for fact in facts if fact.tail}
-    found: dict[bytes, list[Fact]] = {}
-    for fact in facts:
-        if not fact.tail and fact.parent in with_tail:
-            found.setdefault(fact.parent, []).append(fact)
-    return found

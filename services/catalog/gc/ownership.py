@@ -1,13 +1,8 @@
-"""Whose bucket this is.
+"""Check that the bucket and etcd belong together before one is cleaned up based on the other.
 
-A collection takes every object that no fact names for an orphan. That is only true of a bucket whose facts are all in
-this etcd: not of one that another cluster shares by mistake, and not after etcd has lost its data, when everything
-would be an orphan. So bucket and etcd bear the same random mark, made when a catalog first meets a bucket without one.
-Where they differ, objects without facts are left alone until a rebuild has published what the bucket holds and marked
-it anew.
-
-etcd is marked before the bucket: a crash in between leaves a bucket without a mark, which the next attempt gives it.
-An empty mark (some stores keep the empty object of a writer that died) is nobody's, until a rebuild.
+Garbage collection deletes objects that etcd has no record of. That would destroy the whole cache after etcd loses its
+data, or another cluster's cache if two share a bucket by mistake. The same random marker is therefore stored in etcd
+and in the bucket. While the two differ, unrecorded objects are kept. A full rebuild writes a new marker to both.
 """
 
 from __future__ import annotations
@@ -17,53 +12,56 @@ import secrets
 from libs.s3.async_client import AsyncS3Client
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import Get, Put, Unchanged
-from services.catalog.facts.keys import Keys
+from services.catalog.facts.schema import Keys
 
-MARK = "segue-owner"
-"""The object's key: outside those of chunks and decisions."""
-OF_ANOTHER = "the bucket is another etcd's: objects without facts are left alone; `segue cache rebuild` adopts it"
+MARKER_KEY = "segue-owner"
+OWNER_MISMATCH_WARNING = (
+    "the bucket's ownership marker does not match etcd, so orphaned objects are kept; "
+    "if no other cluster uses the bucket, run `segue cache rebuild` to adopt it"
+)
 
 
 class BucketOwnership:
-    """Of the catalog's bucket. Its methods raise EtcdError, StoreError."""
+    """Reads and writes the ownership markers. Every method can raise `EtcdError` or `StoreError`."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client) -> None:
-        self._etcd, self._store = etcd, store
+        self._etcd = etcd
+        self._store = store
         self._key = keys.bucket(store.config.bucket)
 
-    async def owned(self, *, write: bool = True) -> bool:
-        """Whether the bucket's facts are this etcd's. A bucket without a mark becomes so; without `write`, would."""
-        # The bucket first: if it has been marked by this cluster, etcd was before.
-        mark = await self._store.read(MARK)
-        stored = await self._stored()
-        if mark is None and not write:
-            return True
-        if mark is None:
-            stored = stored or await self._choose()
-            await self._store.put_if_absent(MARK, stored)
-            mark = await self._store.read(MARK)
-        return mark == stored
+    async def claim(self, *, dry_run: bool = False) -> bool:
+        """Mark the bucket if it has no marker yet, and return whether this cluster owns it (or would, in a dry run)."""
+        # etcd is written first and read last, so neither a crash nor a concurrent claim can look like a mismatch.
+        bucket_marker = await self._store.read(MARKER_KEY)
+        etcd_marker = await self._etcd_marker()
+        if bucket_marker is None:
+            if dry_run:
+                return True
+            etcd_marker = etcd_marker or await self._create_etcd_marker()
+            await self._store.put_if_absent(MARKER_KEY, etcd_marker)
+            bucket_marker = await self._store.read(MARKER_KEY)
+        return bucket_marker == etcd_marker
 
     async def is_verified(self) -> bool:
-        """Whether the bucket bears this etcd's mark now. One without a mark proves nothing: it may be the wrong one."""
-        stored = await self._stored()
-        return stored is not None and stored == await self._store.read(MARK)
+        """Return whether both markers exist and match. Unlike `claim`, this does not accept an unmarked bucket."""
+        etcd_marker = await self._etcd_marker()
+        return etcd_marker is not None and etcd_marker == await self._store.read(MARKER_KEY)
 
     async def adopt(self) -> None:
-        """From now on it is this etcd's, and nobody else's."""
-        made = secrets.token_hex(16).encode()
-        await self._etcd.transact(success=[Put(self._key, made)])
-        await self._store.remove(MARK)
-        await self._store.put_if_absent(MARK, made)
+        """Take the bucket over from its previous owner."""
+        marker = secrets.token_hex(16).encode()
+        await self._etcd.transact(success=[Put(self._key, marker)])
+        await self._store.remove(MARKER_KEY)
+        await self._store.put_if_absent(MARKER_KEY, marker)
 
-    async def _stored(self) -> bytes | None:
-        (found,) = (await self._etcd.read([Get(self._key)])).found
-        return found[0].value if found else None
+    async def _etcd_marker(self) -> bytes | None:
+        stored = await self._etcd.get(self._key)
+        return stored.value if stored else None
 
-    async def _choose(self) -> bytes:
-        """The same for every replica."""
-        made = secrets.token_hex(16).encode()
-        outcome = await self._etcd.transact(
-            compare=[Unchanged(self._key, 0)], success=[Put(self._key, made)], failure=[Get(self._key)]
+    async def _create_etcd_marker(self) -> bytes:
+        """Store a new marker, or return the one that another catalog process stored first."""
+        marker = secrets.token_hex(16).encode()
+        result = await self._etcd.transact(
+            compare=[Unchanged(self._key, 0)], success=[Put(self._key, marker)], failure=[Get(self._key)]
         )
-        return made if outcome.succeeded else outcome.reads[0][0].value
+        return marker if result.succeeded else result.reads[0][0].value

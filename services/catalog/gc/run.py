@@ -1,96 +1,134 @@
-"""What the steps of one collection share: what it may touch, how it writes, what it has done so far."""
+"""The state that all phases of one garbage collection, purge or repair share."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 
+from libs.continuation.errors import IdentityError
+from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.s3.async_client import AsyncS3Client
+from services.catalog.errors import CollectionInterruptedError
 from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import Comparison, Get, Operation, Outcome
-from services.catalog.facts.errors import CollectionLostError
-from services.catalog.facts.keys import Keys
-from services.catalog.gc.lock import Held
+from services.catalog.etcd.transaction import Comparison, Get, Operation, TxnResult
+from services.catalog.facts.schema import Keys, day_of
+from services.catalog.gc.lock import HeldLock
+from services.catalog.metrics import CatalogMetrics
+
+Phase = AsyncIterator[None]
+"""A phase does its work while it is iterated, and yields whenever a progress message should be sent."""
 
 
 class Step(Enum):
-    """Every moment between two effects of a collection: what has just been done."""
+    """The points between the side effects of a run. Crash tests kill the process at each of them."""
 
-    LOCKED = "locked"
-    MARKED = "marked"
-    FACTS_REMOVED = "facts-removed"
-    ORPHANS_CONDEMNED = "orphans-condemned"
-    DELETION_ANNOUNCED = "deletion-announced"
-    OBJECT_DELETED = "object-deleted"
-    DELETION_RECORDED = "deletion-recorded"
-    RECORD_DROPPED = "record-dropped"
-    DIRECTORIES_NOTED = "directories-noted"
-    REPLICAS_REMOVED = "replicas-removed"
-    DIRECTORY_FORGOTTEN = "directory-forgotten"
-    DECISIONS_UNINDEXED = "decisions-unindexed"
-    DECISIONS_DELETED = "decisions-deleted"
-    UPLOAD_ABORTED = "upload-aborted"
-
-
-Reached = Callable[[Step], Awaitable[None]]
-
-
-async def unobserved(step: Step) -> None:
-    """The hook of a collection that nobody watches."""
+    LOCKED = auto()
+    MARKED = auto()
+    CHUNKS_REMOVED = auto()
+    ORPHANS_RECORDED = auto()
+    DELETION_ANNOUNCED = auto()
+    OBJECT_DELETED = auto()
+    DELETION_RECORDED = auto()
+    TOMBSTONE_DROPPED = auto()
+    CLAIMS_RECORDED = auto()
+    REPLICAS_REMOVED = auto()
+    VOLUME_REMOVED = auto()
+    DECISIONS_UNINDEXED = auto()
+    DECISIONS_DELETED = auto()
+    UPLOAD_ABORTED = auto()
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
-    """grace_ms: between the last fact's end and the bytes'; directory_days, decision_days: retention of those."""
+class GcPolicy:
+    """Time limits of garbage collection.
+
+    Attributes:
+        grace_ms: How long an object stays after it becomes unreferenced, so that running restores can finish.
+        volume_days: How long replica records stay after the last worker with their volume has gone.
+        decision_days: How long routing decisions are kept.
+    """
 
     grace_ms: int
-    directory_days: int
+    volume_days: int
     decision_days: int
 
 
 @dataclass(slots=True)
 class Run:
-    """One collection. now_ms: the cut-off, unix ms, read before anything is marked. In a dry run nothing is written."""
+    """The dependencies and the progress of one run.
+
+    Attributes:
+        lock: The collection lock, or `None` in a dry run, which writes nothing.
+        now_ms: Unix time at the start of the run. All ages are measured against it.
+        totals: Running totals for progress messages.
+        dry_run_removed: The (fingerprint, hash) pairs that a real run would have removed by now.
+    """
 
     etcd: EtcdClient
     keys: Keys
     store: AsyncS3Client
-    limits: Limits
-    held: Held | None
+    metrics: CatalogMetrics
+    policy: GcPolicy
+    lock: HeldLock | None
     now_ms: int
-    dry: bool
-    reached: Reached = unobserved
     totals: pb.CollectTotals = field(default_factory=pb.CollectTotals)
-    fresh: list[pb.Collected] = field(default_factory=list)
-    """Not yet reported."""
-    would_go: set[tuple[str, str]] = field(default_factory=set)
-    """In a dry run: the chunks (fingerprint, hash) that a run would have removed by now."""
-    phase: str = ""
+    dry_run_removed: set[tuple[str, str]] = field(default_factory=set)
+    _unreported: list[pb.Collected] = field(default_factory=list)
 
-    def report(self) -> pb.CollectGarbageResponse:
-        """What is new since the last report."""
-        answer = pb.CollectGarbageResponse(phase=self.phase, collected=self.fresh, totals=self.totals)
-        self.fresh = []
-        return answer
+    @property
+    def dry_run(self) -> bool:
+        return self.lock is None
 
-    def check(self) -> None:
-        """Raises CollectionLostError."""
-        if self.held is not None:
-            self.held.check()
+    @property
+    def today(self) -> int:
+        return day_of(self.now_ms)
 
-    async def write(self, compare: Sequence[Comparison], operations: Sequence[Operation]) -> Outcome:
-        """A transaction that is conditional on the lock too; not succeeded: one of `compare` did not hold.
+    def grace_ended(self, since_ms: int) -> bool:
+        """Return whether a grace period that began at Unix time `since_ms` has ended."""
+        return since_ms + self.policy.grace_ms <= self.now_ms
 
-        Raises CollectionLostError.
+    def reached(self, step: Step) -> None:
+        """Mark a crash point. This does nothing unless a test replaces it."""
+
+    def report(self, item: pb.Collected) -> None:
+        """Queue a removed item for the next progress message."""
+        self._unreported.append(item)
+        if not self.dry_run:
+            self.metrics.count_collected(item)
+
+    def report_object(self, key: str, size: int, reason: pb.CollectReason) -> None:
+        """Count and report a deleted chunk object of `size` bytes."""
+        self.totals.objects_removed += 1
+        self.totals.bytes_removed += size
+        item = pb.Collected(reason=reason, key=key, bytes=size)
+        with suppress(IdentityError):
+            parsed = parse_key(key)
+            item.fingerprint, item.owner, item.hash = parsed.fingerprint, parsed.owner, parsed.hash
+        self.report(item)
+
+    def take_reported(self) -> list[pb.Collected]:
+        """Return the items reported since the previous call."""
+        items, self._unreported = self._unreported, []
+        return items
+
+    def check_lock(self) -> None:
+        """Raise `CollectionInterruptedError` if the lock may have expired."""
+        if self.lock is not None:
+            self.lock.check()
+
+    async def write(self, compare: Sequence[Comparison], writes: Sequence[Operation]) -> TxnResult:
+        """Run a transaction that is conditional on the lock as well as on `compare`.
+
+        Raises:
+            CollectionInterruptedError: If the lock was lost. Any other failed comparison is reported in the result.
         """
-        assert self.held is not None and not self.dry, "a dry run writes nothing"
-        self.held.check()
-        lock = self.held.comparison
-        outcome = await self.etcd.transact(compare=[lock, *compare], success=operations, failure=[Get(lock.key)])
-        if not outcome.succeeded:
-            found = outcome.reads[0]
-            if not found or found[0].mod_revision != lock.mod_revision:
-                raise CollectionLostError("its lock was taken by another, or expired")
-        return outcome
+        assert self.lock is not None, "a dry run must not write"
+        self.lock.check()
+        fence = self.lock.fence
+        result = await self.etcd.transact(compare=[fence, *compare], success=writes, failure=[Get(fence.key)])
+        if not result.succeeded and [kv.mod_revision for kv in result.reads[0]] != [fence.mod_revision]:
+            raise CollectionInterruptedError("the lock expired or was taken by another process")
+        return result

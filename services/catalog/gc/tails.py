@@ -1,7 +1,8 @@
-"""Superseded tails: those whose tokens are the first of a full chunk that exists under the same parent.
+"""Find tails that garbage collection can remove because a full chunk covers their tokens.
 
-Two chunks under one parent may be two continuations, and facts alone do not tell them apart: the tail's hash must be
-that of the full chunk's first tokens. The token ids stand in the chunk's object, at a place its metadata determines.
+A tail is the partial chunk at the end of a sequence. When the sequence grows, a full chunk with the same parent
+supersedes it. Siblings can also belong to different conversations, and etcd holds no token ids to tell the two cases
+apart. The full chunk's token ids are therefore read from its object and hashed into the tails that they cover.
 """
 
 from __future__ import annotations
@@ -17,43 +18,46 @@ from libs.continuation.layout import parse_group_name
 from libs.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, object_format
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from services.catalog.etcd.transaction import Get
-from services.catalog.facts.values import unpack
-from services.catalog.gc.marking import Fact, tails_in_question
+from services.catalog.gc.marking import ChunkInfo
 from services.catalog.gc.run import Run
-from services.catalog.parallel import gather
+from services.catalog.parallel import batched, gather
 
-_AT_ONCE = 50
-
-
-async def superseded(run: Run, fingerprint: str, facts: Sequence[Fact]) -> frozenset[bytes]:
-    """Raw hashes of the tails whose full chunk exists. What cannot be read supersedes nothing."""
-    # On a thread where it takes long: look-ups are answered meanwhile.
-    many = len(facts) >= 10_000
-    in_question = await asyncio.to_thread(tails_in_question, facts) if many else tails_in_question(facts)
-    full = [fact for children in in_question.values() for fact in children]
-    if not full:
-        return frozenset()
-    (model,) = (await run.etcd.read([Get(run.keys.model(fingerprint))])).found
-    layers = {g.name: tuple(g.layers) for g in unpack(pb.Model, model[0].value).groups} if model else {}
-    tails = {fact.hash for fact in facts if fact.tail}
-    found: set[bytes] = set()
-    for i in range(0, len(full), _AT_ONCE):
-        run.check()
-        block = full[i : i + _AT_ONCE]
-        reads = await run.etcd.read([Get(run.keys.chunk(fingerprint, fact.hash.hex())) for fact in block])
-        chunks = [unpack(pb.Chunk, kvs[0].value) for kvs in reads.found if kvs]
-        for names in await gather(_names(run, fingerprint, chunk, layers) for chunk in chunks):
-            found |= names & tails
-    return frozenset(found)
+_CONCURRENT_READS = 50
 
 
-async def _names(run: Run, fingerprint: str, chunk: pb.Chunk, layers: dict[str, tuple[int, ...]]) -> set[bytes]:
-    """Raw hashes of the tails that the chunk's first tokens make."""
+async def find_superseded_tails(run: Run, fingerprint: str, chunks: Sequence[ChunkInfo]) -> set[bytes]:
+    """Return the raw hashes of the superseded tails among `chunks`."""
+    # A model can have millions of chunks, and the event loop must keep serving lookups.
+    tails, siblings = await asyncio.to_thread(_tails_and_full_siblings, chunks)
+    if not siblings:
+        return set()
+    stored_model = await run.etcd.get(run.keys.model(fingerprint))
+    groups = pb.Model.FromString(stored_model.value).groups if stored_model else ()
+    layers = {group.name: tuple(group.layers) for group in groups}
+    superseded: set[bytes] = set()
+    for batch in batched(siblings, _CONCURRENT_READS):
+        run.check_lock()
+        result = await run.etcd.read([Get(run.keys.chunk(fingerprint, raw_hash.hex())) for raw_hash in batch])
+        records = [pb.Chunk.FromString(kvs[0].value) for kvs in result.reads if kvs]
+        for covered in await gather(_covered_tails(run, fingerprint, chunk, layers) for chunk in records):
+            superseded |= covered & tails
+    return superseded
+
+
+def _tails_and_full_siblings(chunks: Sequence[ChunkInfo]) -> tuple[set[bytes], list[bytes]]:
+    tails = [chunk for chunk in chunks if chunk.tail]
+    parents = {tail.parent for tail in tails}
+    siblings = [chunk.hash for chunk in chunks if not chunk.tail and chunk.parent in parents]
+    return {tail.hash for tail in tails}, siblings
+
+
+async def _covered_tails(run: Run, fingerprint: str, chunk: pb.Chunk, layers: dict[str, tuple[int, ...]]) -> set[bytes]:
+    """Return the raw hashes of all tails that a full chunk covers, or none if its object is missing or corrupt."""
     receipt = min(chunk.receipts, key=lambda receipt: (receipt.size, receipt.group))
     metadata = ObjectMetadata(fingerprint, chunk.parent, chunk.hash, chunk.owner, receipt.group, chunk.start, chunk.end)
     try:
-        form = object_format(metadata, parse_group_name(receipt.group, layers.get(receipt.group, ())))
-        slot = next(slot for slot in form.slots if slot.name == TOKENS_TENSOR)
+        layout = object_format(metadata, parse_group_name(receipt.group, layers.get(receipt.group, ())))
+        slot = next(slot for slot in layout.slots if slot.name == TOKENS_TENSOR)
         body = await run.store.read(receipt.key, slot.offset, slot.nbytes)
         if body is None or len(body) != slot.nbytes:
             return set()

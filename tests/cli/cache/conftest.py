@@ -1,5 +1,7 @@
+"""Reuse the catalog tests' fixtures."""
+
 from __future__ import annotations
 
-from tests.services.catalog.conftest import prefix
+from tests.services.catalog.conftest import catalog, prefix, tenant
 
-__all__ = ["prefix"]
+__all__ = ["catalog", "prefix", "tenant"]

@@ -1,35 +1,48 @@
+"""Give each test its own key prefix and bucket on the shared etcd and MinIO servers."""
+
 from __future__ import annotations
 
-import os
-
-# Tests here start and restart servers from a process that has gRPC channels open. gRPC's own fork handlers, which read
-# this when gRPC is first used, may crash the child between fork and exec; nothing here forks without exec.
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.services.catalog.support.server import Bucket, RunningCatalog, catalog_settings, hex_id, running_catalog
-
-if TYPE_CHECKING:
-    from cli.embedded.etcd import EtcdServer
-    from cli.embedded.minio import MinioServer
+from cli.embedded.etcd import EtcdServer
+from cli.embedded.minio import MinioServer
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from services.catalog.etcd.client import EtcdClient
+from tests.services.catalog.support.etcd_servers import etcd_client
+from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id
+from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
 
 
 @pytest.fixture
 def prefix() -> str:
-    """A part of the shared etcd of one's own."""
     return f"test-{hex_id(8)}/"
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[RunningCatalog]:
-    async with running_catalog(catalog_settings(etcd_server.endpoint, s3_server, prefix, lease_ttl_s=2)) as rig:
-        yield rig
+async def etcd(etcd_server: EtcdServer) -> AsyncIterator[EtcdClient]:
+    async with etcd_client(etcd_server.endpoint) as client:
+        yield client
 
 
 @pytest.fixture
-def bucket(s3_server: MinioServer) -> Bucket:
-    return Bucket(s3_server)
+async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[RunningCatalog]:
+    settings = catalog_settings(etcd_server.endpoint, s3_server, prefix, s3_bucket=prefix.rstrip("/"))
+    async with running_catalog(settings) as running:
+        await running.store.ensure_bucket(create=True)
+        yield running
+
+
+@pytest.fixture
+async def tenant(catalog: RunningCatalog) -> Tenant:
+    """A tenant of a registered model."""
+    return await catalog.register_tenant()
+
+
+@pytest.fixture
+async def chain(catalog: RunningCatalog, tenant: Tenant) -> list[pb.Chunk]:
+    """Three chunks and a tail that are recorded in etcd but have no objects."""
+    chunks = tenant.chain(TOKENS)
+    await catalog.write_records(tenant, chunks)
+    return chunks

@@ -1,4 +1,4 @@
-"""Work in parallel: order, the first failure, cancellation in both directions."""
+"""`gather` keeps the order of results and propagates failures and cancellation."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ import pytest
 from services.catalog.parallel import gather
 
 
-async def after(turns: int, result: int | Exception) -> int:
-    for _ in range(turns):
+async def finish_after(loop_iterations: int, result: int | Exception) -> int:
+    for _ in range(loop_iterations):
         await asyncio.sleep(0)
     if isinstance(result, Exception):
         raise result
     return result
 
 
-async def test_results_in_order() -> None:
-    assert await gather(after(3 - i, i) for i in range(3)) == [0, 1, 2]
+async def test_results_keep_the_order_of_the_coroutines() -> None:
+    assert await gather(finish_after(3 - i, i) for i in range(3)) == [0, 1, 2]
 
 
-async def test_the_first_failure_is_raised_as_itself_and_ends_the_rest() -> None:
+async def test_first_failure_is_raised_directly_and_cancels_the_others() -> None:
     ended = asyncio.Event()
 
-    async def endless() -> int:
+    async def wait_forever() -> int:
         try:
             await asyncio.Event().wait()
         finally:
@@ -32,17 +32,17 @@ async def test_the_first_failure_is_raised_as_itself_and_ends_the_rest() -> None
         return 0
 
     with pytest.raises(KeyError):
-        await gather([endless(), after(2, KeyError("x"))])
+        await gather([wait_forever(), finish_after(2, KeyError("x"))])
     assert ended.is_set()
 
 
 async def test_a_failure_does_not_leave_the_caller_cancelled() -> None:
-    me = asyncio.current_task()
-    assert me is not None
+    caller = asyncio.current_task()
+    assert caller is not None
     with pytest.raises(KeyError):
-        await gather([after(2, KeyError("x")), after(5, 1)])
-    assert me.cancelling() == 0
-    with pytest.raises(TimeoutError):  # what a stale count would turn into CancelledError
+        await gather([finish_after(2, KeyError("x")), finish_after(5, 1)])
+    assert caller.cancelling() == 0
+    with pytest.raises(TimeoutError):  # A leftover cancellation would raise CancelledError instead.
         async with asyncio.timeout(0.01):
             await asyncio.Event().wait()
 
@@ -50,7 +50,7 @@ async def test_a_failure_does_not_leave_the_caller_cancelled() -> None:
 async def test_cancellation_reaches_the_work_and_the_caller() -> None:
     started, ended = asyncio.Event(), asyncio.Event()
 
-    async def endless() -> int:
+    async def wait_forever() -> int:
         started.set()
         try:
             await asyncio.Event().wait()
@@ -58,7 +58,7 @@ async def test_cancellation_reaches_the_work_and_the_caller() -> None:
             ended.set()
         return 0
 
-    caller = asyncio.create_task(gather([endless()]))
+    caller = asyncio.create_task(gather([wait_forever()]))
     await started.wait()
     caller.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -23,10 +23,10 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_AGE: _ClassVar[CollectReason]
     COLLECT_REASON_SUPERSEDED: _ClassVar[CollectReason]
     COLLECT_REASON_PURGED: _ClassVar[CollectReason]
-    COLLECT_REASON_UNNAMED: _ClassVar[CollectReason]
+    COLLECT_REASON_ORPHANED: _ClassVar[CollectReason]
     COLLECT_REASON_UNCLAIMED: _ClassVar[CollectReason]
     COLLECT_REASON_OLD_DECISIONS: _ClassVar[CollectReason]
-    COLLECT_REASON_BYTES_GONE: _ClassVar[CollectReason]
+    COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
 
 class AttemptOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -51,10 +51,10 @@ COLLECT_REASON_IDLE: CollectReason
 COLLECT_REASON_AGE: CollectReason
 COLLECT_REASON_SUPERSEDED: CollectReason
 COLLECT_REASON_PURGED: CollectReason
-COLLECT_REASON_UNNAMED: CollectReason
+COLLECT_REASON_ORPHANED: CollectReason
 COLLECT_REASON_UNCLAIMED: CollectReason
 COLLECT_REASON_OLD_DECISIONS: CollectReason
-COLLECT_REASON_BYTES_GONE: CollectReason
+COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
 ATTEMPT_OUTCOME_UNSPECIFIED: AttemptOutcome
 ATTEMPT_OUTCOME_COMPLETED: AttemptOutcome
@@ -510,28 +510,28 @@ class ConfirmRemovalsResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ...) -> None: ...
 
 class PinFact(_message.Message):
-    __slots__ = ("fingerprint", "hash", "who", "why", "pinned_ms")
+    __slots__ = ("fingerprint", "hash", "pinned_by", "reason", "pinned_ms")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    PINNED_BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     PINNED_MS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     hash: str
-    who: str
-    why: str
+    pinned_by: str
+    reason: str
     pinned_ms: int
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., who: _Optional[str] = ..., why: _Optional[str] = ..., pinned_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., pinned_by: _Optional[str] = ..., reason: _Optional[str] = ..., pinned_ms: _Optional[int] = ...) -> None: ...
 
 class PinRequest(_message.Message):
-    __slots__ = ("chunks", "who", "why")
+    __slots__ = ("chunks", "pinned_by", "reason")
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    PINNED_BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    who: str
-    why: str
-    def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ..., who: _Optional[str] = ..., why: _Optional[str] = ...) -> None: ...
+    pinned_by: str
+    reason: str
+    def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ..., pinned_by: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class PinResponse(_message.Message):
     __slots__ = ("unknown", "revision")
@@ -658,14 +658,14 @@ class ListRetentionsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListRetentionsResponse(_message.Message):
-    __slots__ = ("standard", "owners", "revision")
-    STANDARD_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("default_retention", "owners", "revision")
+    DEFAULT_RETENTION_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
-    standard: Retention
+    default_retention: Retention
     owners: _containers.RepeatedCompositeFieldContainer[Retention]
     revision: int
-    def __init__(self, standard: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, default_retention: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class Collected(_message.Message):
     __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "volume_id", "bytes")
@@ -686,10 +686,10 @@ class Collected(_message.Message):
     def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., volume_id: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class CollectTotals(_message.Message):
-    __slots__ = ("chunks_examined", "chunks_removed", "bytes_condemned", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign", "uploads_aborted", "uploads_waiting")
+    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting")
     CHUNKS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_REMOVED_FIELD_NUMBER: _ClassVar[int]
-    BYTES_CONDEMNED_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PENDING_DELETE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_REMOVED_FIELD_NUMBER: _ClassVar[int]
@@ -697,12 +697,12 @@ class CollectTotals(_message.Message):
     REPLICAS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     DECISIONS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     RACED_FIELD_NUMBER: _ClassVar[int]
-    FOREIGN_FIELD_NUMBER: _ClassVar[int]
+    FOREIGN_OBJECTS_FIELD_NUMBER: _ClassVar[int]
     UPLOADS_ABORTED_FIELD_NUMBER: _ClassVar[int]
     UPLOADS_WAITING_FIELD_NUMBER: _ClassVar[int]
     chunks_examined: int
     chunks_removed: int
-    bytes_condemned: int
+    bytes_pending_delete: int
     objects_examined: int
     objects_removed: int
     bytes_removed: int
@@ -710,10 +710,10 @@ class CollectTotals(_message.Message):
     replicas_removed: int
     decisions_removed: int
     raced: int
-    foreign: int
+    foreign_objects: int
     uploads_aborted: int
     uploads_waiting: int
-    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_condemned: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., replicas_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ...) -> None: ...
+    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., replicas_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ...) -> None: ...
 
 class CollectGarbageRequest(_message.Message):
     __slots__ = ("dry_run",)
@@ -722,20 +722,20 @@ class CollectGarbageRequest(_message.Message):
     def __init__(self, dry_run: _Optional[bool] = ...) -> None: ...
 
 class CollectGarbageResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "revision", "bucket_of_another")
+    __slots__ = ("phase", "collected", "totals", "done", "revision", "bucket_owner_mismatch")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
-    BUCKET_OF_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    BUCKET_OWNER_MISMATCH_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     revision: int
-    bucket_of_another: bool
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ..., bucket_of_another: _Optional[bool] = ...) -> None: ...
+    bucket_owner_mismatch: bool
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ..., bucket_owner_mismatch: _Optional[bool] = ...) -> None: ...
 
 class PurgeRequest(_message.Message):
     __slots__ = ("owner", "dry_run", "include_pinned")
@@ -813,7 +813,7 @@ class RebuildRequest(_message.Message):
     dry_run: bool
     def __init__(self, fingerprint: _Optional[str] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
-class Unusable(_message.Message):
+class UnusableObject(_message.Message):
     __slots__ = ("key", "reason", "detail")
     KEY_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -824,12 +824,12 @@ class Unusable(_message.Message):
     def __init__(self, key: _Optional[str] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class RebuildResponse(_message.Message):
-    __slots__ = ("phase", "objects", "read", "published", "standing", "unusable", "done", "revision")
+    __slots__ = ("phase", "objects", "read", "published", "already_present", "unusable", "done", "revision")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
-    STANDING_FIELD_NUMBER: _ClassVar[int]
+    ALREADY_PRESENT_FIELD_NUMBER: _ClassVar[int]
     UNUSABLE_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -837,11 +837,11 @@ class RebuildResponse(_message.Message):
     objects: int
     read: int
     published: int
-    standing: int
-    unusable: _containers.RepeatedCompositeFieldContainer[Unusable]
+    already_present: int
+    unusable: _containers.RepeatedCompositeFieldContainer[UnusableObject]
     done: bool
     revision: int
-    def __init__(self, phase: _Optional[str] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., standing: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[Unusable, _Mapping]]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., already_present: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[UnusableObject, _Mapping]]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class DecisionAttempt(_message.Message):
     __slots__ = ("attempt", "choice", "outcome", "decline", "detail", "predicted_ttft_ms", "measured_ttft_ms", "usage", "timings")

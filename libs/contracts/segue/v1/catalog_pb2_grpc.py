@@ -26,9 +26,10 @@ if _version_not_supported:
 
 
 class CatalogStub:
-    """Durable, decision-grade facts in etcd: what state exists and what it is compatible with, where its bytes are, which
-    workers are there now. Stateless beside etcd; any replica may answer any call. Every reply carries etcd's revision.
-    etcd away: reads and writes fail fast with UNAVAILABLE and a RetryInfo; nothing is acknowledged that is not committed.
+    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+
+    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     """
 
     def __init__(self, channel):
@@ -185,230 +186,227 @@ class CatalogStub:
 
 
 class CatalogServicer:
-    """Durable, decision-grade facts in etcd: what state exists and what it is compatible with, where its bytes are, which
-    workers are there now. Stateless beside etcd; any replica may answer any call. Every reply carries etcd's revision.
-    etcd away: reads and writes fail fast with UNAVAILABLE and a RetryInfo; nothing is acknowledged that is not committed.
+    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+
+    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     """
 
     def Register(self, request, context):
-        """Makes a worker process known: a new epoch, larger than any before it for this worker id, and its endpoint under a
-        lease. With `epoch` set it re-attaches the endpoint of that same process after a lost lease: refused with
-        FAILED_PRECONDITION if a larger epoch exists (the caller is a duplicate: it must fence itself and exit).
-        Registers the models it serves and appends their fingerprints to their served names.
+        """Register assigns a new epoch to a worker process, lists its endpoint under a lease and records its models and
+        served names. A process that lost its lease calls it again with its epoch. That call fails with FAILED_PRECONDITION
+        if a newer process uses the same worker id, and the caller must then fence itself and exit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request, context):
-        """Extends the lease. NOT_FOUND if it has expired: call Register with the epoch.
+        """KeepAlive extends a worker's lease. After NOT_FOUND the worker must call Register with its epoch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Deregister(self, request, context):
-        """Removes the endpoint at once; the epoch stays. Idempotent.
+        """Deregister removes a worker's endpoint immediately and keeps its epoch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchEndpoints(self, request, context):
-        """Streams the desired endpoint map: the whole map first, then the whole map after each change, never missing one
-        across reconnects and compaction.
+        """WatchEndpoints streams the complete endpoint map at the start and after each change. A slow reader may skip
+        intermediate maps but always receives the latest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveName(self, request, context):
-        """The ordered fingerprints behind a served name, with their facts. NOT_FOUND if the name is unknown.
+        """ResolveName returns the model variants behind a served name, or fails with NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetName(self, request, context):
-        """Replaces the ordered fingerprints of a served name. Each must be a known model.
+        """SetName replaces the model variants behind a served name. Each variant must be registered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListModels(self, request, context):
-        """Every served name and every model.
+        """ListModels returns all served names and all registered model variants.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """The longest exact durable prefix of a token sequence, with one possible tail and every node's ready replicas.
+        """Lookup returns the longest stored prefix of a token sequence, with the SSD replicas of each chunk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """Records chunks. A chunk without a durable object (checked in the store: existence and size) is refused with
-        FAILED_PRECONDITION, a missing parent too, other tokens under a known hash with ALREADY_EXISTS. Idempotent:
-        another content id for a known prefix is ignored and answered with the one that stands. An object whose deletion as
-        garbage has begun is refused with FAILED_PRECONDITION too (reason BEING_COLLECTED): upload it again later.
-        A recorded receipt whose object is lost is replaced. A parent that lost a full-attention object counts as missing.
+        """Publish records chunks whose objects have been uploaded. If a chunk is already published, its recorded receipts are
+        kept and returned, unless their objects were lost.
+
+        The call fails with FAILED_PRECONDITION if an object is missing or has the wrong size (reason NOT_DURABLE), if a
+        parent is unknown or has lost a full-attention object (MISSING_PARENT), or if garbage collection is deleting an
+        object (BEING_COLLECTED). It fails with ALREADY_EXISTS if a hash is recorded with different tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetReplica(self, request, context):
-        """Records the state of SSD replicas in one chunk directory.
+        """SetReplica records the state of chunk copies on workers' SSD volumes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetDemands(self, request, context):
-        """Asks for replicas of known chunks in chunk directories, for a time. All demands of a call stand under one lease; a
-        demand for the same chunk and directory replaces the one before it. Absence of demand is never permission to delete.
+        """SetDemands asks volumes to fetch copies of published chunks. The demands expire together, and each replaces any
+        earlier demand for the same chunk and volume. An expired demand does not cause a copy to be deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveDemands(self, request, context):
-        """Withdraws demands, e.g. once they are met. Idempotent.
+        """RemoveDemands withdraws demands, for example after they have been met.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDemands(self, request, context):
-        """The demands there are, in pages.
+        """ListDemands returns one page of the active demands.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchDemands(self, request, context):
-        """What one chunk directory should hold and should drop: the whole of it first, then the whole after each change, never
-        missing one across reconnects and compaction. A slow reader skips states, never the newest.
+        """WatchDemands streams the chunks that one volume should fetch and delete, in full at the start and after each
+        change. A slow reader may skip intermediate maps but always receives the latest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmRemovals(self, request, context):
-        """Tells that a directory has dropped what DemandMap.removals named. Idempotent.
+        """ConfirmRemovals reports that a volume has deleted chunks listed in DemandMap.removals.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pin(self, request, context):
-        """Keeps chunks, and with them all before them in their chains, from being collected. One pin per chunk: pinning again
-        replaces who and why.
+        """Pin protects chunks and their ancestors from garbage collection. A new pin replaces the chunk's previous pin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Unpin(self, request, context):
-        """Removes pins. Idempotent.
+        """Unpin removes pins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPins(self, request, context):
-        """The pins there are, in pages.
+        """ListPins returns one page of pins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordUse(self, request, context):
-        """Notes that chunks were used today (UTC). At most one write per chunk and day, so it may be called with every restore,
-        but is meant for batches: once a minute, say.
+        """RecordUse records that chunks were used today (UTC). It writes at most once per chunk and day.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListChunks(self, request, context):
-        """The chunks there are, in pages, with receipts, replicas, pins and last use.
+        """ListChunks returns one page of chunks with their replicas, pins and usage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetRetention(self, request, context):
-        """How long one tenant's chunks are kept.
+        """SetRetention sets how long one tenant's chunks are kept.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRetentions(self, request, context):
-        """Every tenant's retention that is not the default, and the default.
+        """ListRetentions returns the default retention and all per-tenant overrides.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CollectGarbage(self, request, context):
-        """Removes what nobody needs: chunks past their retention, leaves first; superseded tails; bytes no fact names; replicas
-        in forgotten directories; old decisions. Streams its progress; the last message has `done`. Only one collection runs
-        at a time in the cluster, purges included: ABORTED if another does. May be cancelled and repeated at any point.
+        """CollectGarbage removes expired chunks, superseded tails, orphaned objects, replica records of unclaimed volumes and
+        old decisions, and streams its progress. It fails with ABORTED while another collection, purge or repair is
+        running. It can be cancelled and restarted at any point.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """Removes all chunks of one owner, facts and bytes, at once and whatever their age, and tells the directories that hold
-        replicas. Streams its progress; the last message has `done`.
+        """Purge removes one owner's chunks and objects immediately, asks volumes to delete their copies, and streams its
+        progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rebuild(self, request, context):
-        """Restores chunk facts from the bucket: reads each object's header and token ids, checks them against the key, publishes
-        parents first. What stands is left alone. Models must be known. Streams its progress; the last message has `done`.
+        """Rebuild publishes the chunks found in the bucket after etcd has lost its data, and streams its progress. The models
+        must be registered first. Chunks that are already published are not changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Removes chunk facts whose objects are provably not in the bucket (after a restore of etcd from an old backup, or
-        deletions by hand), and all after them in their chains, leaves first, pinned or not. Only in a bucket that bears this
-        etcd's mark: FAILED_PRECONDITION otherwise (reason BUCKET_NOT_PROVEN). A store that does not answer ends it with
-        UNAVAILABLE. Streams its progress; the last message has `done`. Runs alone as CollectGarbage does, and may be
-        cancelled and repeated at any point.
+        """Repair removes chunks whose objects are missing from the bucket, together with their descendants and pins, and
+        streams its progress. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership
+        marker matches etcd's, and with UNAVAILABLE if the object store does not respond. It takes the same lock as
+        CollectGarbage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AppendDecisions(self, request, context):
-        """Records routing decisions: seals them into one object and indexes it. Repeating a call with the same records changes
-        nothing. Meant for batches of a minute or some hundreds of decisions.
+        """AppendDecisions stores a batch of routing decisions as one object and indexes it in etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDecisions(self, request, context):
-        """Recorded decisions, newest first, in pages.
+        """ListDecisions returns one page of recorded routing decisions, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDecision(self, request, context):
-        """Every recorded decision of one request, oldest first: one per plan. NOT_FOUND if there is none.
+        """GetDecision returns all routing decisions of one request, or fails with NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -571,9 +569,10 @@ def add_CatalogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Catalog:
-    """Durable, decision-grade facts in etcd: what state exists and what it is compatible with, where its bytes are, which
-    workers are there now. Stateless beside etcd; any replica may answer any call. Every reply carries etcd's revision.
-    etcd away: reads and writes fail fast with UNAVAILABLE and a RetryInfo; nothing is acknowledged that is not committed.
+    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+
+    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     """
 
     @staticmethod

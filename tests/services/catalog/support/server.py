@@ -1,240 +1,241 @@
-"""Parts the catalog's tests share: a catalog served in this process, and makers of models, chains and objects."""
+"""Run a catalog inside the test process, against real etcd and MinIO, and call it over a socket."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import io
-import secrets
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import grpc
-from blake3 import blake3
-from minio import Minio
+import pytest
 from prometheus_client import CollectorRegistry
 
 from cli.embedded.minio import MinioServer
-from libs.continuation.chain import Node, chunks_after, root, tails_after
-from libs.continuation.hashing import pack_tokens
-from libs.continuation.keys import ObjectKey
-from libs.continuation.tenancy import owner
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.s3.async_client import AsyncS3Client
 from libs.service.channel import open_channel
+from libs.service.errors import read_error
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
+from services.catalog.api.servicer import CatalogServicer
 from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import Put
-from services.catalog.facts.keys import Keys
-from services.catalog.facts.values import pack
+from services.catalog.etcd.transaction import MAX_OPERATIONS, Put
+from services.catalog.facts.schema import Keys, encode_proto
+from services.catalog.gc.ownership import MARKER_KEY
 from services.catalog.metrics import CatalogMetrics
-from services.catalog.server import Catalog, assemble, unix_ms
+from services.catalog.parallel import batched, gather
+from services.catalog.server import create_clients, create_servicer, unix_ms
 from services.catalog.settings import CatalogSettings
+from tests.services.catalog.support.factories import Tenant, hashes, make_model, object_keys, registration
 
-FULL, WINDOWED = "full-kv1-d4-float32", "w512-kv1-d4-float32"
-
-
-def hex_id(size: int = 32) -> str:
-    return secrets.token_hex(size)
-
-
-def model(fingerprint: str | None = None, **changes: Any) -> pb.Model:
-    facts: dict[str, Any] = {
-        "fingerprint": fingerprint or hex_id(),
-        "groups": [
-            pb.LayerGroup(name=FULL, layers=[1], kv_heads=1, head_dim=4, dtype="float32"),
-            pb.LayerGroup(name=WINDOWED, layers=[0], window=512, kv_heads=1, head_dim=4, dtype="float32"),
-        ],
-        "chunk_tokens": 256,
-        "weights": "ab" * 32,
-        "variant": "cpu.float32.none.eager.linear.1",
-        "max_context": 32_768,
-        "vocab_size": 1_000,
-    }
-    return pb.Model(**{**facts, **changes})
-
-
-def endpoint(worker: str, **changes: Any) -> pb.Endpoint:
-    facts: dict[str, Any] = {"worker": worker, "address": "10.0.0.1:7001", "family": "ipv4", "capacity_pages": 64}
-    return pb.Endpoint(**{**facts, **changes})
-
-
-def registration(
-    worker: str, *models: pb.Model, name: str = "gemma", epoch: int = 0, **changes: Any
-) -> pb.RegisterRequest:
-    return pb.RegisterRequest(
-        endpoint=endpoint(worker, **changes), models=models, names=[name] * len(models), epoch=epoch
-    )
+TIMEOUT_S = 60.0
+VOLUME = "volume-a"
+"""The SSD volume of the worker that `RunningCatalog.register_tenant` registers."""
 
 
 @dataclass
-class Tenant:
-    """A chain-maker for one model and one tenant."""
+class Clock:
+    """The catalog's Unix clock. It follows the real time until a test sets `fixed_ms`."""
 
-    fingerprint: str = field(default_factory=hex_id)
-    salt: str = field(default_factory=hex_id)
+    fixed_ms: int | None = None
 
-    @property
-    def root(self) -> str:
-        return root(self.fingerprint, self.salt)
+    def __call__(self) -> int:
+        return unix_ms() if self.fixed_ms is None else self.fixed_ms
 
-    def nodes(self, tokens: Sequence[int], tail: bool = False) -> list[Node]:
-        """Full chunks, then the longest tail if wanted and possible."""
-        nodes = list(chunks_after(self.root, tokens))
-        if tail:
-            covered = 256 * len(nodes)
-            nodes += tails_after(nodes[-1].hash if nodes else self.root, tokens[covered:], covered)[-1:]
-        return nodes
-
-    def chunk(
-        self,
-        node: Node,
-        tokens: Sequence[int],
-        groups: Sequence[str] = (FULL, WINDOWED),
-        body: bytes = b"kv",
-        bucket: str = "segue",
-    ) -> pb.Chunk:
-        """The chunk as a publisher would describe it; `tokens` from position 0. Its objects hold body + group."""
-        own = pack_tokens(tokens[node.start : node.end])
-        chunk = pb.Chunk(
-            hash=node.hash,
-            parent=node.parent,
-            start=node.start,
-            end=node.end,
-            tokens_sha256=hashlib.sha256(own).hexdigest(),
-            owner=owner(self.salt),
-            tail=node.is_tail,
-        )
-        for group in groups:
-            content = body + group.encode()
-            content_id = blake3(content).hexdigest()
-            key = ObjectKey(self.fingerprint, chunk.owner, node.hash, group, content_id).text
-            chunk.receipts.add(group=group, bucket=bucket, key=key, etag="", size=len(content), content_id=content_id)
-        return chunk
-
-    def chain(self, tokens: Sequence[int], tail: bool = False, **options: Any) -> list[pb.Chunk]:
-        return [self.chunk(node, tokens, **options) for node in self.nodes(tokens, tail)]
-
-    def lookup(self, tokens: Sequence[int], after: Node | None = None) -> pb.LookupRequest:
-        """Of all tokens from 0 on, those after the node."""
-        start = after.end if after else 0
-        return pb.LookupRequest(
-            fingerprint=self.fingerprint,
-            tenant_salt=self.salt,
-            after=after.hash if after else "",
-            tokens=tokens[start:],
-            start=start,
-        )
-
-
-@dataclass
-class Bucket:
-    """The S3 server's bucket, as a worker sees it."""
-
-    server: MinioServer
-    client: Minio = field(init=False)
-
-    def __post_init__(self) -> None:
-        s = self.server
-        self.client = Minio(s.endpoint, s.access_key, s.secret_key, secure=False, region="us-east-1")
-
-    async def upload(self, chunks: Sequence[pb.Chunk], body: bytes = b"kv") -> None:
-        def put(receipt: pb.Receipt) -> None:
-            content = body + receipt.group.encode()
-            self.client.put_object(self.server.bucket, receipt.key, io.BytesIO(content), len(content))
-
-        limit = asyncio.Semaphore(8)
-
-        async def one(receipt: pb.Receipt) -> None:
-            async with limit:
-                await asyncio.to_thread(put, receipt)
-
-        async with asyncio.TaskGroup() as group:
-            for chunk in chunks:
-                for receipt in chunk.receipts:
-                    group.create_task(one(receipt))
+    def advance(self, duration_ms: int) -> None:
+        self.fixed_ms = self() + duration_ms
 
 
 @dataclass
 class RunningCatalog:
-    """A running catalog, reached over a real socket."""
+    """A catalog at the address `target`, with an asyncio client (`stub`) and direct access to its storage."""
 
     stub: Any
-    """The generated client: async, though its type stubs describe the blocking one."""
-    registry: CollectorRegistry
-    etcd: EtcdClient
-    store: AsyncS3Client
-    keys: Keys
     target: str
-    parts: Catalog
+    settings: CatalogSettings
+    servicer: CatalogServicer
+    registry: CollectorRegistry
+    clock: Clock
 
-    async def store_facts(self, fingerprint: str, chunks: Sequence[pb.Chunk]) -> None:
-        """Chunk facts straight into etcd, for look-ups that need many and no objects."""
-        puts = [Put(self.keys.chunk(fingerprint, chunk.hash), pack(chunk)) for chunk in chunks]
-        for i in range(0, len(puts), 100):
-            await self.etcd.transact(success=puts[i : i + 100])
+    @property
+    def etcd(self) -> EtcdClient:
+        return self.servicer.etcd
+
+    @property
+    def store(self) -> AsyncS3Client:
+        return self.servicer.store
+
+    @property
+    def keys(self) -> Keys:
+        return self.servicer.keys
 
     def metric(self, name: str, **labels: str) -> float:
         return self.registry.get_sample_value(name, labels) or 0.0
 
+    def second_instance(self, **overrides: Any) -> AbstractAsyncContextManager[RunningCatalog]:
+        """Run another catalog on the same etcd prefix and bucket."""
+        return running_catalog(CatalogSettings(**dict(self.settings) | overrides))
 
-def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **changes: Any) -> CatalogSettings:
-    facts: dict[str, Any] = {
+    async def register_tenant(self) -> Tenant:
+        """Register the worker "w" with a new model and `VOLUME`, and return a tenant of that model."""
+        model = make_model()
+        await self.stub.Register(registration("w", model, volume_id=VOLUME))
+        await self.wait_for_workers("w")
+        return Tenant(model.fingerprint, bucket=self.settings.s3_bucket, valid_objects=True)
+
+    async def wait_for_workers(self, *workers: str, epoch: int | None = None) -> pb.EndpointMap:
+        """Return the first endpoint map with exactly these workers, one of which has `epoch` if that is given."""
+        stream = self.stub.WatchEndpoints(pb.WatchEndpointsRequest(), timeout=TIMEOUT_S)
+        try:
+            while True:
+                endpoint_map = await stream.read()
+                epochs = listed_epochs(endpoint_map)
+                if set(epochs) == set(workers) and epoch in (None, *epochs.values()):
+                    return endpoint_map
+        finally:
+            stream.cancel()
+
+    async def wait_for_demands(self, condition: Callable[[pb.DemandMap], object]) -> pb.DemandMap:
+        """Return the first demand map of `VOLUME` that satisfies `condition`."""
+        stream = self.stub.WatchDemands(pb.WatchDemandsRequest(volume_id=VOLUME), timeout=TIMEOUT_S)
+        try:
+            return await read_until(stream, condition)
+        finally:
+            stream.cancel()
+
+    async def write_records(self, tenant: Tenant, chunks: Sequence[pb.Chunk]) -> None:
+        """Write chunk records straight to etcd, without validation and without objects."""
+        puts = [Put(self.keys.chunk(tenant.fingerprint, chunk.hash), encode_proto(chunk)) for chunk in chunks]
+        for batch in batched(puts, MAX_OPERATIONS):
+            await self.etcd.transact(success=batch)
+
+    async def upload(self, tenant: Tenant, chunks: Sequence[pb.Chunk]) -> None:
+        await gather(self.store.put(key, tenant.bodies[key]) for key in object_keys(chunks))
+
+    async def publish(self, tenant: Tenant, chunks: Sequence[pb.Chunk], volume_id: str = "") -> list[pb.Published]:
+        request = pb.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, volume_id=volume_id)
+        return list((await self.stub.Publish(request)).chunks)
+
+    async def checkpoint(self, tenant: Tenant, tokens: Sequence[int], volume_id: str = "") -> list[pb.Chunk]:
+        """Upload and publish the chunks of a sequence, as a worker does."""
+        chunks = tenant.chain(tokens)
+        await self.upload(tenant, chunks)
+        await self.publish(tenant, chunks, volume_id)
+        return chunks
+
+    async def collect(self, dry_run: bool = False) -> pb.CollectGarbageResponse:
+        return await job_result(self.stub.CollectGarbage(pb.CollectGarbageRequest(dry_run=dry_run)))
+
+    async def chunks(self) -> dict[str, pb.ListedChunk]:
+        """Return the first page of published chunks by hash."""
+        return {listed.chunk.hash: listed for listed in (await self.stub.ListChunks(pb.ListChunksRequest())).chunks}
+
+    async def objects(self) -> set[str]:
+        """Return the keys in the bucket, except for the ownership marker."""
+        return {listed.key async for page in self.store.list("") for listed in page} - {MARKER_KEY}
+
+    async def assert_consistent(self) -> None:
+        """Assert the invariants that must hold even after a crash."""
+        chunks, objects = await self.chunks(), await self.objects()
+        for listed in chunks.values():
+            assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
+            assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
+        pins = (await self.stub.ListPins(pb.ListPinsRequest())).pins
+        assert set(hashes(pins)) <= set(chunks), "a pinned chunk was removed"
+
+
+def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) -> CatalogSettings:
+    """Return settings whose timeouts and leases do not expire only because the test machine is busy."""
+    fields = {
         "etcd_endpoint": etcd,
         "etcd_prefix": prefix,
-        "s3_endpoint": s3.url,
-        "s3_bucket": s3.bucket,
-        "s3_access_key": s3.access_key,
-        "s3_secret_key": s3.secret_key,
+        "etcd_timeout_s": TIMEOUT_S,
+        "s3_timeout_s": TIMEOUT_S,
+        "lease_ttl_s": 600,
+        **s3.service_settings,
     }
-    return CatalogSettings(**{**facts, **changes})
+    return CatalogSettings(**fields | overrides)
 
 
 @asynccontextmanager
-async def running_catalog(
-    wanted: CatalogSettings, now_ms: Callable[[], int] = unix_ms
-) -> AsyncIterator[RunningCatalog]:
-    registry = CollectorRegistry()
-    catalog = assemble(wanted, CatalogMetrics(registry), now_ms=now_ms)
+async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCatalog]:
+    """Serve a catalog on a loopback port, without the startup checks and without periodic garbage collection."""
+    registry, clock = CollectorRegistry(), Clock()
+    metrics = CatalogMetrics(registry)
+    etcd, store = create_clients(settings, metrics)
+    servicer = create_servicer(settings, etcd, store, metrics, clock)
     server = GrpcServer("127.0.0.1:0", Transport())
-    server.add(catalog.servicer, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
+    server.add(servicer, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
     await server.start()
-    following = {asyncio.create_task(catalog.endpoints.run()), asyncio.create_task(catalog.demands.run())}
+    watches = [asyncio.create_task(watcher.run()) for watcher in (servicer.endpoint_watcher, servicer.demand_watcher)]
     channel = open_channel(server.target, Transport())
     try:
-        yield RunningCatalog(
-            catalog_pb2_grpc.CatalogStub(channel),
-            registry,
-            catalog.etcd,
-            catalog.store,
-            Keys(wanted.etcd_prefix),
-            server.target,
-            catalog,
-        )
+        yield RunningCatalog(catalog_pb2_grpc.CatalogStub(channel), server.target, settings, servicer, registry, clock)
     finally:
         await channel.close(None)
-        await catalog.endpoints.close()
-        await catalog.demands.close()
-        await server.stop(1.0)
-        for task in following:
+        for task in watches:
             task.cancel()
-        await asyncio.wait(following, timeout=5)
-        await catalog.etcd.close()
-        await catalog.store.close()
+        await asyncio.wait(watches, timeout=5)
+        await server.stop(1.0)
+        await etcd.close()
+        await store.close()
 
 
-async def until(holds: Callable[[], bool], within_s: float = 30.0) -> None:
-    """Returns once the condition holds; TimeoutError if it does not in time."""
-    async with asyncio.timeout(within_s):
-        while not holds():  # noqa: ASYNC110 - conditions of other tasks and processes, without an event to wait for
+def listed_epochs(endpoint_map: pb.EndpointMap) -> dict[str, int]:
+    return {endpoint.worker: endpoint.epoch for endpoint in endpoint_map.endpoints}
+
+
+def found_hashes(response: pb.LookupResponse) -> list[str]:
+    """Return the hashes of a lookup's full chunks and tail."""
+    return [entry.chunk.hash for entry in (*response.entries, response.tail) if entry.HasField("chunk")]
+
+
+async def job_result(stream: AsyncIterator[Any]) -> Any:
+    """Merge the progress messages of a maintenance job into one, with all reported items and the final totals."""
+    result, *later = [message async for message in stream]
+    for message in later:
+        result.MergeFrom(message)
+    assert result.done and result.revision
+    return result
+
+
+async def read_until(stream: Any, condition: Callable[[Any], object]) -> Any:
+    """Return the next message of a gRPC stream that satisfies `condition`."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition(message := await stream.read()):
+            pass
+    return message
+
+
+async def until(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
+    """Poll until `condition` holds, or raise `TimeoutError`."""
+    async with asyncio.timeout(timeout_s):
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
 
 
-def code(failure: Any) -> grpc.StatusCode:
-    """Of what `pytest.raises(grpc.aio.AioRpcError)` caught."""
-    found: grpc.StatusCode = failure.value.code()
-    return found
+async def retry_unavailable(call: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    """Repeat a call for as long as it fails with UNAVAILABLE."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            try:
+                return await call(*arguments)
+            except grpc.aio.AioRpcError as error:
+                assert error.code() is grpc.StatusCode.UNAVAILABLE
+                await asyncio.sleep(0.05)
+
+
+async def expect_error(call: Awaitable[object], status: str) -> Any:
+    """Assert that a call fails with the named gRPC status, and return the error's structured details."""
+    with pytest.raises(grpc.aio.AioRpcError) as failure:
+        await call
+    assert failure.value.code().name == status, failure.value.details()
+    return read_error(failure.value)
+
+
+async def invalid_field(call: Awaitable[object]) -> str:
+    """Assert that a call fails with INVALID_ARGUMENT, and return the field that the error names."""
+    return (await expect_error(call, "INVALID_ARGUMENT")).values["field"]

@@ -1,0 +1,156 @@
+"""The catalog's keys and value encodings in etcd. This is a stored format, so changes must stay compatible.
+
+    Key under the prefix                       Value                                      Lifetime
+    models/<fingerprint>                       protobuf Model                             permanent
+    names/<served name>                        JSON list of fingerprints                  permanent
+    workers/<id>/epoch                         decimal number                             permanent
+    workers/<id>/endpoint                      protobuf Endpoint                          lease
+    chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected
+    replicas/<fingerprint>/<hash>/<volume>     JSON {group: {state, content_id}}          until collected
+    uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
+    pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
+    demands/<fingerprint>/<hash>/<volume>      JSON {priority, requester}                 lease
+    removals/<volume>/<fingerprint>/<hash>     owner id of a copy to delete               until confirmed
+    garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
+    directories/<volume>                       last day a worker had the volume           gc_volume_days
+    retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
+    decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
+    buckets/<name>                             the bucket's ownership marker              permanent
+    locks/collection                           the process that is collecting garbage     lease
+
+A fingerprint identifies a model variant, an owner id a tenant, and a volume id a worker's SSD chunk directory. Days
+are counted from 1970-01-01 UTC. Only a served name can contain "/". Encodings are deterministic, so values can be
+compared as bytes.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Literal
+
+from google.protobuf.message import Message
+
+_MS_PER_DAY = 86_400_000
+
+ChunkRecordKind = Literal["chunks", "replicas", "pins", "uses", "garbage"]
+
+
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """Builds etcd keys under `prefix`, which ends in "/". Singular names give a key, and plural names a key prefix."""
+
+    prefix: str
+
+    def model(self, fingerprint: str) -> bytes:
+        return self._join("models", fingerprint)
+
+    @property
+    def models(self) -> bytes:
+        return self._join("models", "")
+
+    def name(self, name: str) -> bytes:
+        return self._join("names", name)
+
+    @property
+    def names(self) -> bytes:
+        return self._join("names", "")
+
+    def epoch(self, worker: str) -> bytes:
+        return self._join("workers", worker, "epoch")
+
+    def endpoint(self, worker: str) -> bytes:
+        return self._join("workers", worker, "endpoint")
+
+    @property
+    def workers(self) -> bytes:
+        return self._join("workers", "")
+
+    def chunk(self, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("chunks", fingerprint, chunk_hash)
+
+    def replica(self, fingerprint: str, chunk_hash: str, volume_id: str) -> bytes:
+        return self._join("replicas", fingerprint, chunk_hash, volume_id)
+
+    def replicas(self, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("replicas", fingerprint, chunk_hash, "")
+
+    def use(self, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("uses", fingerprint, chunk_hash)
+
+    def pin(self, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("pins", fingerprint, chunk_hash)
+
+    def garbage(self, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("garbage", fingerprint, chunk_hash)
+
+    def records(self, kind: ChunkRecordKind, fingerprint: str = "") -> bytes:
+        """Return the prefix of one kind of per-chunk record, for one model or for all."""
+        return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
+
+    def demand(self, fingerprint: str, chunk_hash: str, volume_id: str) -> bytes:
+        return self._join("demands", fingerprint, chunk_hash, volume_id)
+
+    @property
+    def demands(self) -> bytes:
+        return self._join("demands", "")
+
+    def removal(self, volume_id: str, fingerprint: str, chunk_hash: str) -> bytes:
+        return self._join("removals", volume_id, fingerprint, chunk_hash)
+
+    def removals(self, volume_id: str = "") -> bytes:
+        """Return the prefix of the removals for one volume or for all."""
+        return self._join("removals", volume_id, "") if volume_id else self._join("removals", "")
+
+    def volume(self, volume_id: str) -> bytes:
+        return self._join("directories", volume_id)
+
+    @property
+    def volumes(self) -> bytes:
+        return self._join("directories", "")
+
+    def retention(self, owner: str) -> bytes:
+        return self._join("retentions", owner)
+
+    @property
+    def retentions(self) -> bytes:
+        return self._join("retentions", "")
+
+    def decision(self, day: str, batch: str) -> bytes:
+        return self._join("decisions", day, batch)
+
+    @property
+    def decisions(self) -> bytes:
+        return self._join("decisions", "")
+
+    def bucket(self, name: str) -> bytes:
+        return self._join("buckets", name)
+
+    @property
+    def collection_lock(self) -> bytes:
+        return self._join("locks", "collection")
+
+    def split(self, key: bytes) -> list[str]:
+        """Return the parts of a key after the prefix, such as `["chunks", fingerprint, hash]`."""
+        return key[len(self.prefix) :].decode().split("/")
+
+    def _join(self, *parts: str) -> bytes:
+        return (self.prefix + "/".join(parts)).encode()
+
+
+def last_part(key: bytes) -> str:
+    """Return the text after the last "/" of a key."""
+    return key.rpartition(b"/")[2].decode()
+
+
+def encode_proto(message: Message) -> bytes:
+    return message.SerializeToString(deterministic=True)
+
+
+def encode_json(value: object) -> bytes:
+    return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
+
+
+def day_of(unix_ms: int) -> int:
+    """Convert Unix milliseconds to days since 1970-01-01 UTC."""
+    return unix_ms // _MS_PER_DAY

@@ -1,0 +1,82 @@
+"""The output of `segue cache` fits into 80 columns, even with production-sized values."""
+
+from __future__ import annotations
+
+import pytest
+
+from cli.cache import tables
+from cli.cache.inventory import OwnerSummary
+from cli.cache.verify import Fault
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hex_id
+
+VOLUME_ID = "3f2b8c1e-5d47-4a09-9c63-7e1f0a2b4d58"
+
+
+@pytest.fixture(autouse=True)
+def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+@pytest.fixture
+def listed() -> pb.ListedChunk:
+    tenant = Tenant()
+    chunk = tenant.chain(TOKENS)[-1]
+    chunk.start, chunk.end, chunk.receipts[0].size = 1_048_320, 1_048_560, 1_000 << 20
+    replica = tenant.replica_update(chunk.hash, VOLUME_ID).replica
+    pin = pb.PinFact(pinned_by="ann", reason="[/not markup]")
+    return pb.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, replicas=[replica], pin=pin, last_use_day=20_000)
+
+
+def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
+    """Assert that the output fits without truncation, and return its lines with the padding removed."""
+    lines = capsys.readouterr().out.splitlines()
+    assert all(len(line) <= 80 and "…" not in line for line in lines), lines
+    return [" ".join(line.split()) for line in lines]
+
+
+def test_summary_has_one_line_per_owner_with_complete_ids(capsys: pytest.CaptureFixture[str]) -> None:
+    summary = OwnerSummary(
+        hex_id(), hex_id(16), chunks=9_999_999, bytes=1_000 << 30, pinned=999, replicas={VOLUME_ID: 9_999_999}
+    )
+    tables.print_summaries([summary])
+    assert printed_lines(capsys) == [
+        f"model {summary.fingerprint}",
+        "owner chunks size on SSD pins last use",
+        f"{summary.owner} 9999999 1000.0 GiB 9999999 999 1970-01-01",
+    ]
+
+
+def test_chunk_listing_has_one_line_per_chunk(listed: pb.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
+    tables.print_chunks([listed])
+    assert printed_lines(capsys)[3:] == [f"{listed.chunk.hash[:16]} 1048320-1048560 tail 1000.0 MiB 1 yes 2024-10-04"]
+
+
+def test_chunk_details_are_complete(listed: pb.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
+    tables.print_chunk_details(listed, [listed.chunk] * 20)
+    lines = printed_lines(capsys)
+    assert f"hash {listed.chunk.hash}" in lines and "pinned by ann ([/not markup])" in lines
+    assert listed.chunk.receipts[0].key in "".join(lines)
+
+
+def test_removals_are_summed_by_kind_and_reason(capsys: pytest.CaptureFixture[str]) -> None:
+    items = [
+        *[pb.Collected(reason=pb.COLLECT_REASON_IDLE, bytes=768)] * 2,
+        pb.Collected(reason=pb.COLLECT_REASON_ORPHANED, key="key", bytes=5),
+        pb.Collected(reason=pb.COLLECT_REASON_UNCLAIMED, volume_id=VOLUME_ID),
+        pb.Collected(reason=pb.COLLECT_REASON_UNFINISHED_UPLOAD, key="key"),
+    ]
+    tables.print_removals(items, dry_run=True)
+    assert printed_lines(capsys) == [
+        "kind reason would remove size",
+        "chunk idle 2 1.5 KiB",
+        "object orphaned 1 5 B",
+        "replica unclaimed 1 -",
+        "upload unfinished upload 1 -",
+    ]
+
+
+def test_long_fault_details_wrap(capsys: pytest.CaptureFixture[str]) -> None:
+    detail = f"expected {hex_id()}, but found {hex_id()}"
+    tables.print_faults([Fault(hex_id(), hex_id(), "content_mismatch", detail, FULL)])
+    assert " ".join(printed_lines(capsys)[1:]) == detail

@@ -1,0 +1,125 @@
+"""The etcd client against a real server: transactions, scans, leases and connection failures."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+import pytest
+from aetcd import rpc
+from aetcd.rpc import rpc_pb2_grpc
+
+from cli.embedded.etcd import EtcdServer
+from services.catalog.etcd.client import EtcdClient
+from services.catalog.etcd.errors import EtcdCompactedError, EtcdLeaseError, EtcdUnavailableError
+from services.catalog.etcd.transaction import (
+    MAX_OPERATIONS,
+    Exists,
+    Get,
+    GetPrefix,
+    PrefixUnchanged,
+    Put,
+    Unchanged,
+    prefix_end,
+)
+from services.catalog.parallel import batched
+from tests.services.catalog.support.etcd_servers import etcd_client
+from tests.support.fault_proxy import FaultProxy
+
+
+async def test_transaction_runs_the_branch_that_its_comparisons_select(etcd: EtcdClient, prefix: str) -> None:
+    key = f"{prefix}k".encode()
+    first = await etcd.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"1")], failure=[Get(key)])
+    second = await etcd.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"2")], failure=[Get(key)])
+    assert first.succeeded and not second.succeeded
+    assert second.reads[0][0].mod_revision == first.revision
+    assert (await etcd.transact(compare=[Exists(key)])).succeeded
+    assert not (await etcd.transact(compare=[Exists(key + b"?")])).succeeded
+    assert (await etcd.transact(compare=[PrefixUnchanged(prefix.encode(), first.revision)])).succeeded
+    assert not (await etcd.transact(compare=[PrefixUnchanged(prefix.encode(), first.revision - 1)])).succeeded
+
+
+@pytest.mark.parametrize("count", [0, 1, 99, 100, 101, 250])
+async def test_read_accepts_more_keys_than_fit_into_one_transaction(etcd: EtcdClient, prefix: str, count: int) -> None:
+    keys = [f"{prefix}{index:04d}".encode() for index in range(count)]
+    for batch in batched(keys, MAX_OPERATIONS):
+        await etcd.transact(success=[Put(key, key) for key in batch])
+    result = await etcd.read([Get(key) for key in keys])
+    assert [kvs[0].value for kvs in result.reads] == keys and result.revision > 0
+    assert list((await etcd.read([GetPrefix(prefix.encode())])).by_key()) == keys
+
+
+async def test_oversized_transaction_is_rejected_before_sending(etcd: EtcdClient) -> None:
+    with pytest.raises(ValueError, match="101 operations"):
+        await etcd.transact(success=[Get(b"x")] * 101)
+
+
+def test_prefix_end_increments_the_last_byte_that_can_grow() -> None:
+    assert prefix_end(b"a/") == b"a0" and prefix_end(b"a\xff") == b"b"
+    with pytest.raises(ValueError, match="no end"):
+        prefix_end(b"\xff")
+
+
+async def test_scan_reads_one_snapshot_until_it_is_compacted(etcd: EtcdClient, prefix: str) -> None:
+    keys = [f"{prefix}{index:03d}".encode() for index in range(25)]
+    revision = (await etcd.transact(success=[Put(key, b"old") for key in keys])).revision
+    pages = []
+    async for page in etcd.scan(prefix.encode(), at_revision=revision, page_size=10):
+        pages.append([kv.key for kv in page])
+        assert {kv.value for kv in page} == {b"old"}
+        await etcd.transact(success=[Put(key, b"new") for key in keys])
+    assert pages == [keys[:10], keys[10:20], keys[20:]]
+    await etcd._kv.Compact(rpc.CompactionRequest(revision=await etcd.revision()))
+    with pytest.raises(EtcdCompactedError):
+        await anext(etcd.scan(prefix.encode(), at_revision=revision))
+
+
+async def test_lease_is_usable_until_it_is_revoked(etcd: EtcdClient) -> None:
+    lease, ttl_s = await etcd.grant_lease(60)
+    assert ttl_s == await etcd.extend_lease(lease) == 60
+    await etcd.revoke_lease(lease)
+    assert await etcd.extend_lease(lease) == 0
+    with pytest.raises(EtcdLeaseError):
+        await etcd.transact(success=[Put(b"x", b"", lease)])
+    with pytest.raises(EtcdLeaseError):
+        await etcd.revoke_lease(lease)
+
+
+async def test_refused_connection_fails_before_the_deadline_and_names_the_endpoint() -> None:
+    async with etcd_client("127.0.0.1:1") as client:
+        for call in (client.revision(), client.grant_lease(5), client.extend_lease(1)):
+            with pytest.raises(EtcdUnavailableError, match=client.endpoint) as failure:
+                await call
+            assert "DEADLINE_EXCEEDED" not in str(failure.value)
+
+
+async def test_unresponsive_server_fails_at_the_deadline(etcd_server: EtcdServer) -> None:
+    async with FaultProxy("127.0.0.1", etcd_server.client_port) as proxy, etcd_client(proxy.address) as client:
+        await client.revision()
+        proxy.blackhole()
+        client.timeout_s = 0.1
+        for call in (client.revision(), client.grant_lease(5), client.extend_lease(1)):
+            with pytest.raises(EtcdUnavailableError, match="DEADLINE_EXCEEDED"):
+                await call
+
+
+async def test_write_is_not_resent_when_its_response_is_lost(etcd: EtcdClient, prefix: str) -> None:
+    requests = []
+
+    class CommitThenFail(rpc_pb2_grpc.KVServicer):
+        async def Txn(self, request: Any, context: Any) -> None:
+            requests.append(request)
+            await etcd._kv.Txn(request)
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "connection lost after the commit")
+
+    server = grpc.aio.server()
+    rpc_pb2_grpc.add_KVServicer_to_server(CommitThenFail(), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    key = f"{prefix}k".encode()
+    async with etcd_client(f"127.0.0.1:{port}") as client:
+        with pytest.raises(EtcdUnavailableError):
+            await client.transact(compare=[Unchanged(key, 0)], success=[Put(key, b"committed")])
+    await server.stop(None)
+    assert len(requests) == 1
+    assert (await etcd.get(key)).value == b"committed"

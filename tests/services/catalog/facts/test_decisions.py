@@ -1,0 +1,125 @@
+"""Routing decisions are stored in batches and can be found by request, time, worker and outcome."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import common_pb2
+from services.catalog.facts.decisions import batch_may_match, encode_batch, record_matches
+from services.catalog.parallel import batched
+from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field
+
+WORKERS = ("w0", "w1", "w2")
+QUEUE_FULL = common_pb2.DECLINE_REASON_QUEUE_FULL
+
+
+def decision(request_id: str, decided_ms: int, worker: str = "w0", declined_by: str = "") -> pb.DecisionRecord:
+    """Return a decision that completed on `worker`, optionally after another worker declined."""
+    record = pb.DecisionRecord(request_id=request_id, plan_id=1, decided_ms=decided_ms, model="gemma", worker=worker)
+    if declined_by:
+        record.attempts.add(choice=0, outcome=pb.ATTEMPT_OUTCOME_DECLINED, decline=QUEUE_FULL)
+        record.ranked.add(worker=declined_by, ttft_ms=12.5)
+    record.attempts.add(choice=len(record.ranked), outcome=pb.ATTEMPT_OUTCOME_COMPLETED, measured_ttft_ms=14.25)
+    record.ranked.add(worker=worker, ttft_ms=13.5, queue_ms=0.1, tier=common_pb2.TIER_SSD, cached_tokens=512)
+    return record
+
+
+async def append(catalog: RunningCatalog, *records: pb.DecisionRecord) -> pb.AppendDecisionsResponse:
+    return await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=records))
+
+
+async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
+    """Return the request ids from all pages of a listing."""
+    request, request_ids = pb.ListDecisionsRequest(**filters), []
+    while True:
+        page = await catalog.stub.ListDecisions(request)
+        request_ids += [record.request_id for record in page.records]
+        if not page.next_page_token:
+            return request_ids
+        request.page_token = page.next_page_token
+
+
+async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
+    record = decision("request", 1_000, declined_by="w1")
+    appended = await append(catalog, record)
+    response = await catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="request"))
+    assert list(response.records) == [record] and response.revision and appended.revision
+    body = await catalog.store.read(appended.key)
+    assert len(body) == appended.size and body.count(b"\n") == 1
+    await expect_error(catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
+
+
+async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> None:
+    records = [decision(f"r{index}", 5_000 + index) for index in range(20)]
+    assert (await append(catalog, *records)).key == (await append(catalog, *reversed(records))).key
+    assert len(await listed_ids(catalog)) == 20
+
+
+@pytest.mark.parametrize(("batch_size", "page_size"), [(10, 7), (1, 100)])
+async def test_pages_run_from_newest_to_oldest_across_batches(
+    catalog: RunningCatalog, batch_size: int, page_size: int
+) -> None:
+    records = [decision(f"r{index}", 1 + index) for index in range(40)]
+    for batch in batched(records, batch_size):
+        await append(catalog, *batch)
+    assert await listed_ids(catalog, page_size=page_size) == [record.request_id for record in reversed(records)]
+    assert await listed_ids(catalog, request_id="r0") == ["r0"]
+
+
+async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
+    await append(catalog, decision("r0", 1_000), decision("r1", 1_001))
+    await append(catalog, decision("r2", 1_002), decision("r3", 1_003, "w2", declined_by="w1"))
+    assert await listed_ids(catalog, request_id="r3") == ["r3"]
+    assert await listed_ids(catalog, worker="w1") == ["r3"]
+    assert await listed_ids(catalog, decline=QUEUE_FULL) == ["r3"]
+    assert await listed_ids(catalog, outcome=pb.ATTEMPT_OUTCOME_DECLINED) == ["r3"]
+    assert await listed_ids(catalog, from_ms=1_001, until_ms=1_003) == ["r2", "r1"]
+    assert await listed_ids(catalog, model="other") == []
+    assert await listed_ids(catalog, worker="w1", from_ms=1_004) == []
+
+
+async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
+    wrong_choice, extra_terms = decision("r", 1), decision("r", 1)
+    wrong_choice.attempts[0].choice = 4
+    extra_terms.terms.extend([pb.ScoreTerms()] * 2)
+    assert await invalid_field(append(catalog)) == "records"
+    assert await invalid_field(append(catalog, wrong_choice)) == "choice"
+    assert await invalid_field(append(catalog, extra_terms)) == "terms"
+    assert await invalid_field(append(catalog, decision("", 1))) == "request_id"
+    assert await invalid_field(append(catalog, decision("r", 0))) == "decided_ms"
+    assert await invalid_field(listed_ids(catalog, page_token="wrong")) == "page_token"
+
+
+async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: RunningCatalog) -> None:
+    await append(catalog, decision("intact", 1_000))
+    key = (await append(catalog, decision("corrupt", 2_000))).key
+    await catalog.store.put(key, b'{"request_id":"forged"}\n')
+    assert await listed_ids(catalog) == ["intact"]
+    assert catalog.metric("segue_catalog_unreadable_decisions_total") == 1
+    assert (await append(catalog, decision("corrupt", 2_000))).key == key
+    assert await listed_ids(catalog) == ["corrupt", "intact"]
+
+
+OPTIONAL_WORKER = st.sampled_from(("", *WORKERS))
+RECORDS = st.builds(decision, st.sampled_from("ab"), st.integers(1, 9), st.sampled_from(WORKERS), OPTIONAL_WORKER)
+FILTERS = {
+    "request_id": st.sampled_from("ab"),
+    "from_ms": st.integers(0, 9),
+    "until_ms": st.integers(0, 9),
+    "worker": OPTIONAL_WORKER,
+    "outcome": st.integers(0, 3),
+    "decline": st.just(QUEUE_FULL),
+}
+
+
+@given(records=st.lists(RECORDS, min_size=1, max_size=5), filters=st.fixed_dictionaries({}, optional=FILTERS))
+def test_summary_never_excludes_a_batch_with_a_match(records: list[pb.DecisionRecord], filters: dict[str, Any]) -> None:
+    query = pb.ListDecisionsRequest(**filters)
+    _, summary = encode_batch(records)
+    if any(record_matches(record, query) for record in records):
+        assert batch_may_match(summary, query)

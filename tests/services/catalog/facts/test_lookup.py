@@ -1,0 +1,158 @@
+"""Lookup returns exactly the longest stored prefix, and only records that match the caller's tokens."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from libs.continuation.chain import CHUNK_TOKENS
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hashes, hex_id, make_tokens
+from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog
+from tests.services.catalog.support.server import VOLUME, RunningCatalog, found_hashes, invalid_field
+
+
+async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: RunningCatalog) -> None:
+    tenant, tokens = Tenant(), make_tokens(range(660))
+    chunks, written = tenant.chain(tokens, groups=[FULL]), 0
+    for stored in (0, 1, 99, 100, 101, 199, 200, 201, 399, 400, 401, 600, 650):
+        await catalog.write_records(tenant, chunks[written:stored])
+        written = stored
+        response = await catalog.stub.Lookup(tenant.lookup(tokens))
+        assert found_hashes(response) == hashes(chunks[:stored])
+        assert not response.HasField("tail") and response.revision > 0
+
+
+async def test_known_hash_replaces_the_salt(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+    async def lookup(after: str, start: int = 0, salt: str = "") -> list[str]:
+        request = pb.LookupRequest(
+            fingerprint=tenant.fingerprint, tenant_salt=salt, after=after, start=start, tokens=TOKENS[start:]
+        )
+        return found_hashes(await catalog.stub.Lookup(request))
+
+    assert await lookup(chain[0].parent) == await lookup(chain[0].parent, salt=tenant.salt) == hashes(chain)
+    assert await lookup(chain[0].hash, start=256) == hashes(chain[1:])
+    assert await lookup(hex_id()) == []
+
+
+CHUNK_IDS = st.lists(st.integers(1, 2), max_size=4)
+
+
+@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@given(
+    published=st.lists(st.tuples(CHUNK_IDS, st.integers(0, 15)), max_size=5),
+    queried=CHUNK_IDS,
+    extra=st.integers(0, 2 * CHUNK_TOKENS + 3),
+    known_chunks=st.integers(0, 4),
+)
+async def test_lookup_agrees_with_a_set_of_token_prefixes(
+    catalog: RunningCatalog, published: list[tuple[list[int], int]], queried: list[int], extra: int, known_chunks: int
+) -> None:
+    tenant = Tenant()
+    stored: set[tuple[int, ...]] = set()
+    for chunk_ids, tail_pages in published:
+        tokens = make_tokens(chunk_ids, 16 * tail_pages)
+        await catalog.write_records(tenant, tenant.chain(tokens))
+        stored |= {tuple(tokens[: CHUNK_TOKENS * count]) for count in range(1, len(chunk_ids) + 2)}
+
+    tokens = make_tokens(queried, extra)
+    known = [chunk for chunk in tenant.chain(tokens) if not chunk.tail][:known_chunks]
+    stored_ends = {len(prefix) for prefix in stored if tuple(tokens[: len(prefix)]) == prefix}
+    end, full_ends = CHUNK_TOKENS * len(known), []
+    while end + CHUNK_TOKENS in stored_ends:
+        end += CHUNK_TOKENS
+        full_ends.append(end)
+    tail_end = max(stored_ends.intersection(range(end + 1, end + CHUNK_TOKENS)), default=0)
+
+    response = await catalog.stub.Lookup(tenant.lookup(tokens, known[-1] if known else None))
+    assert [entry.chunk.end for entry in response.entries] == full_ends
+    assert response.tail.chunk.end == tail_end
+
+
+async def test_longest_matching_tail_is_returned(catalog: RunningCatalog) -> None:
+    tenant = Tenant()
+    for length in (16, 48, 240):
+        await catalog.write_records(tenant, tenant.chain(make_tokens([1], length)))
+    await catalog.write_records(tenant, tenant.chain(make_tokens([1]) + [3] * 224))  # Another conversation's tail.
+    for extra, expected in {15: 0, 16: 16, 47: 16, 48: 48, 239: 48, 240: 240, 255: 240, 600: 240}.items():
+        response = await catalog.stub.Lookup(tenant.lookup(make_tokens([1], extra)))
+        assert len(response.entries) == 1
+        assert response.tail.chunk.end - response.tail.chunk.start == expected, extra
+
+
+async def test_other_tenants_and_models_find_nothing(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+) -> None:
+    assert found_hashes(await catalog.stub.Lookup(tenant.lookup(TOKENS))) == hashes(chain)
+    for other in (Tenant(fingerprint=tenant.fingerprint), Tenant(salt=tenant.salt)):
+        assert not found_hashes(await catalog.stub.Lookup(other.lookup(TOKENS)))
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("tokens_sha256", "00" * 32), ("parent", "11" * 32), ("start", 512), ("end", 300), ("tail", True)],
+)
+async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk], field: str, value: object
+) -> None:
+    setattr(chain[1], field, value)
+    await catalog.write_records(tenant, chain)
+    assert found_hashes(await catalog.stub.Lookup(tenant.lookup(TOKENS))) == [chain[0].hash]
+    assert catalog.metric("segue_catalog_conflicts_total", where="lookup") == 1
+
+
+async def test_only_ready_replicas_of_registered_workers_are_returned(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+) -> None:
+    async def volumes_after(*updates: pb.ReplicaUpdate) -> list[list[str]]:
+        await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=updates))
+        response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
+        return [[replica.volume_id for replica in entry.replicas] for entry in (*response.entries, response.tail)]
+
+    volumes = await volumes_after(
+        tenant.replica_update(chain[0].hash, VOLUME),
+        tenant.replica_update(chain[0].hash, "unclaimed"),
+        tenant.replica_update(chain[1].hash, VOLUME, pb.REPLICA_STATE_COPYING),
+        tenant.replica_update(chain[3].hash, VOLUME),
+    )
+    assert volumes == [[VOLUME], [], [], [VOLUME]]
+    volumes = await volumes_after(tenant.replica_update(chain[0].hash, VOLUME, pb.REPLICA_STATE_REMOVED))
+    assert volumes == [[], [], [], [VOLUME]]
+
+
+async def test_long_prefix_takes_two_round_trips() -> None:
+    cluster, tokens = MemoryCatalog(), make_tokens(range(128), extra=255)
+    await cluster.checkpoint(TENANTS[0].chain(tokens))
+    servicer = cluster.process()
+    with patch.object(servicer.etcd, "read", wraps=servicer.etcd.read) as read:
+        response = await servicer.lookup.longest_prefix(TENANTS[0].lookup(tokens))
+    assert len(response.entries) == 128 and response.tail.chunk.end == 128 * CHUNK_TOKENS + 240
+    assert read.await_count == 2
+
+
+@pytest.mark.parametrize(
+    ("overrides", "field"),
+    [
+        ({"fingerprint": "AB" * 32}, "fingerprint"),
+        ({"fingerprint": ""}, "fingerprint"),
+        ({"tenant_salt": "ab"}, "tenant_salt"),
+        ({"tenant_salt": ""}, "tenant_salt"),
+        ({"after": "zz"}, "after"),
+        ({"after": "ab" * 32}, "after"),
+        ({"start": 256}, "after"),
+        ({"start": 3}, "start"),
+        ({"tokens": [1 << 31]}, "tokens"),
+    ],
+)
+async def test_invalid_request_names_the_field(catalog: RunningCatalog, overrides: dict[str, Any], field: str) -> None:
+    valid = {"fingerprint": hex_id(), "tenant_salt": hex_id(), "tokens": TOKENS}
+    assert await invalid_field(catalog.stub.Lookup(pb.LookupRequest(**valid | overrides))) == field
+
+
+async def test_empty_sequence_finds_nothing(catalog: RunningCatalog) -> None:
+    response = await catalog.stub.Lookup(Tenant().lookup([]))
+    assert not found_hashes(response) and response.revision > 0

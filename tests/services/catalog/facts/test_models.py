@@ -1,0 +1,56 @@
+"""Model variants and the served names that map to them."""
+
+from __future__ import annotations
+
+import asyncio
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from tests.services.catalog.support.factories import hex_id, make_model, registration
+from tests.services.catalog.support.server import RunningCatalog, expect_error
+
+
+async def resolve(catalog: RunningCatalog, name: str = "gemma") -> list[pb.Model]:
+    return list((await catalog.stub.ResolveName(pb.ResolveNameRequest(name=name))).models)
+
+
+async def test_registration_records_models_and_appends_them_to_their_name(catalog: RunningCatalog) -> None:
+    first, second = make_model("bb" * 32), make_model("aa" * 32)
+    await catalog.stub.Register(registration("w-1", first))
+    await catalog.stub.Register(registration("w-2", second, first))
+    assert await resolve(catalog) == [first, second]
+    listing = await catalog.stub.ListModels(pb.ListModelsRequest())
+    assert list(listing.names) == [pb.ServedName(name="gemma", fingerprints=[first.fingerprint, second.fingerprint])]
+    assert list(listing.models) == [second, first]
+    endpoint = (await catalog.wait_for_workers("w-1", "w-2")).endpoints[1]
+    assert endpoint.models == [second.fingerprint, first.fingerprint]
+
+
+async def test_concurrent_registrations_all_join_the_name(catalog: RunningCatalog) -> None:
+    fingerprints = {hex_id() for _ in range(8)}
+    requests = [registration(fingerprint, make_model(fingerprint)) for fingerprint in fingerprints]
+    await asyncio.gather(*map(catalog.stub.Register, requests))
+    assert {model.fingerprint for model in await resolve(catalog)} == fingerprints
+
+
+async def test_context_length_of_a_model_can_change_but_its_variant_cannot(catalog: RunningCatalog) -> None:
+    fingerprint = hex_id()
+    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=4_096)))
+    mismatch = registration("w-2", make_model(fingerprint, variant="cuda.1"))
+    assert "variant" in (await expect_error(catalog.stub.Register(mismatch), "FAILED_PRECONDITION")).message
+    assert await catalog.etcd.get(catalog.keys.endpoint("w-2")) is None
+    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192)))
+    assert (await resolve(catalog))[0].max_context == 8_192
+
+
+async def test_set_name_orders_known_models_and_deletes_a_name(catalog: RunningCatalog) -> None:
+    first, second, unknown = make_model(), make_model(), hex_id()
+    await catalog.stub.Register(registration("w", first, second))
+    await catalog.stub.SetName(pb.SetNameRequest(name="org/m", fingerprints=[second.fingerprint, first.fingerprint]))
+    assert await resolve(catalog, "org/m") == [second, first]
+
+    request = pb.SetNameRequest(name="gemma", fingerprints=[unknown, first.fingerprint])
+    error = await expect_error(catalog.stub.SetName(request), "FAILED_PRECONDITION")
+    assert unknown in error.message and first.fingerprint not in error.message
+
+    await catalog.stub.SetName(pb.SetNameRequest(name="org/m"))
+    await expect_error(resolve(catalog, "org/m"), "NOT_FOUND")

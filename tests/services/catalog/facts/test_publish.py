@@ -1,0 +1,219 @@
+"""Publish records a chunk only if its objects and its parent exist, and never changes what a hash stands for."""
+
+from __future__ import annotations
+
+import pytest
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import ObjectStat
+from services.catalog.etcd.transaction import Delete
+from services.catalog.parallel import gather
+from tests.services.catalog.support.factories import (
+    DAY_MS,
+    FULL,
+    TOKENS,
+    WINDOWED,
+    Tenant,
+    hashes,
+    make_tokens,
+    object_keys,
+)
+from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, found_hashes, invalid_field
+
+ONE_CHUNK = TOKENS[:256]
+
+
+async def rejection(
+    catalog: RunningCatalog, tenant: Tenant, chunks: list[pb.Chunk], status: str = "FAILED_PRECONDITION"
+) -> str:
+    """Assert that publishing fails without changing any chunk, and return the error's reason."""
+    before = await catalog.chunks()
+    error = await expect_error(catalog.publish(tenant, chunks), status)
+    assert await catalog.chunks() == before
+    return error.reason
+
+
+def created(results: list[pb.Published]) -> list[bool]:
+    return [result.created for result in results]
+
+
+async def test_publishing_is_idempotent_and_visible_to_lookups(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = tenant.chain(TOKENS)
+    await catalog.upload(tenant, chunks)
+    first, second = await catalog.publish(tenant, chunks), await catalog.publish(tenant, chunks)
+    assert (created(first), created(second)) == ([True] * 4, [False] * 4)
+    assert all(receipt.etag for result in first for receipt in result.receipts)
+    assert [result.receipts for result in second] == [result.receipts for result in first]
+    response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
+    assert found_hashes(response) == hashes(chunks) and response.entries[0].chunk.created_ms > 0
+
+
+async def test_missing_object_rejects_the_whole_call(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = tenant.chain(TOKENS)
+    assert await rejection(catalog, tenant, chunks) == "NOT_DURABLE"
+    await catalog.upload(tenant, chunks[:2])
+    assert await rejection(catalog, tenant, chunks) == "NOT_DURABLE"
+    assert created(await catalog.publish(tenant, chunks[:2])) == [True, True]
+
+
+async def test_object_of_the_wrong_size_is_rejected(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = tenant.chain(ONE_CHUNK)
+    await catalog.upload(tenant, chunks)
+    chunks[0].receipts[1].size += 1
+    assert await rejection(catalog, tenant, chunks) == "NOT_DURABLE"
+
+
+async def test_parent_must_be_a_published_full_chunk_that_ends_where_the_child_starts(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    chunks, (misplaced,) = tenant.chain(TOKENS), tenant.chain(make_tokens([5]))
+    await catalog.upload(tenant, [*chunks, misplaced])
+    for invalid in ([chunks[1]], [chunks[3]], [chunks[1], chunks[0]]):
+        assert await rejection(catalog, tenant, invalid) == "MISSING_PARENT"
+    for valid in (chunks[:1], chunks[1:3], chunks[3:]):
+        assert all(created(await catalog.publish(tenant, valid)))
+    for parent in (chunks[0], chunks[3]):
+        misplaced.parent, misplaced.start, misplaced.end = parent.hash, 1_024, 1_280
+        assert await rejection(catalog, tenant, [misplaced]) == "MISSING_PARENT"
+
+
+async def test_parent_removed_between_validation_and_write_is_detected(
+    catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parent, child = tenant.chain(TOKENS[:512])
+    await catalog.upload(tenant, [parent, child])
+    await catalog.publish(tenant, [parent])
+    stat = catalog.store.stat
+
+    async def remove_parent_and_stat(key: str) -> ObjectStat | None:
+        await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.fingerprint, parent.hash))])
+        return await stat(key)
+
+    monkeypatch.setattr(catalog.store, "stat", remove_parent_and_stat)
+    assert (await expect_error(catalog.publish(tenant, [child]), "FAILED_PRECONDITION")).reason == "MISSING_PARENT"
+    assert not await catalog.chunks()
+
+
+async def test_lost_object_is_hidden_blocks_children_and_can_be_replaced(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    (original,) = await catalog.checkpoint(tenant, ONE_CHUNK)
+    await catalog.store.remove(original.receipts[0].key)
+    request = tenant.lookup(ONE_CHUNK)
+    request.verify_objects = True
+    response = await catalog.stub.Lookup(request)
+    assert [receipt.group for receipt in response.entries[0].chunk.receipts] == [WINDOWED]
+    assert not response.HasField("tail")
+
+    recomputed = tenant.chain(TOKENS[:512], seed=1)
+    await catalog.upload(tenant, recomputed)
+    assert await rejection(catalog, tenant, recomputed[1:]) == "MISSING_PARENT"
+    assert created(await catalog.publish(tenant, recomputed)) == [False, True]
+    await catalog.assert_consistent()
+
+
+async def test_different_tokens_under_a_published_hash_are_a_conflict(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, ONE_CHUNK)
+    chunks[0].tokens_sha256 = "00" * 32
+    assert await rejection(catalog, tenant, chunks, "ALREADY_EXISTS") == "CHUNK_CONFLICT"
+    assert catalog.metric("segue_catalog_conflicts_total", where="publish") == 1
+
+
+async def test_conflict_within_one_call_writes_nothing(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = tenant.chain(ONE_CHUNK) + tenant.chain(ONE_CHUNK)
+    await catalog.upload(tenant, chunks)
+    chunks[1].tokens_sha256 = "00" * 32
+    assert await rejection(catalog, tenant, chunks, "ALREADY_EXISTS") == "CHUNK_CONFLICT"
+
+
+async def test_first_receipt_wins_over_different_bytes(catalog: RunningCatalog, tenant: Tenant) -> None:
+    first = await catalog.checkpoint(tenant, ONE_CHUNK)
+    results = await catalog.publish(tenant, tenant.chain(ONE_CHUNK, seed=1))
+    assert created(results) == [False] and object_keys(results) == object_keys(first)
+
+
+async def test_sliding_window_group_can_be_added_only_after_the_full_attention_group(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    full, windowed = tenant.chain(ONE_CHUNK, groups=[FULL]), tenant.chain(ONE_CHUNK, groups=[WINDOWED])
+    await catalog.upload(tenant, full + windowed)
+    assert await rejection(catalog, tenant, windowed) == "MISSING_GROUP"
+    assert created(await catalog.publish(tenant, full)) == [True]
+    (result,) = await catalog.publish(tenant, windowed)
+    assert not result.created and [receipt.group for receipt in result.receipts] == [FULL, WINDOWED]
+    assert (await catalog.chunks())[result.hash].chunk.receipts == result.receipts
+
+
+async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    chains = [tenant.chain(TOKENS, seed=seed) for seed in range(6)]
+    for chunks in chains:
+        await catalog.upload(tenant, chunks)
+    async with catalog.second_instance() as other:
+        calls = zip([catalog, other] * 3, chains, strict=True)
+        responses = await gather(instance.publish(tenant, chunks) for instance, chunks in calls)
+    for results in zip(*responses, strict=True):
+        assert sum(created(results)) == 1
+        assert len({result.receipts[0].content_id for result in results}) == 1
+    assert len(await catalog.chunks()) == 4
+
+
+async def test_replicas_on_the_publishers_volume_are_merged(catalog: RunningCatalog, tenant: Tenant) -> None:
+    full, windowed = tenant.chain(TOKENS, groups=[FULL]), tenant.chain(TOKENS, groups=[WINDOWED])
+    await catalog.upload(tenant, full + windowed)
+    await catalog.publish(tenant, full, VOLUME)
+    await gather(catalog.publish(tenant, windowed, VOLUME) for _ in range(3))
+    response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
+    for entry in (*response.entries, response.tail):
+        assert [(replica.volume_id, replica.group) for replica in entry.replicas] == [
+            (VOLUME, FULL),
+            (VOLUME, WINDOWED),
+        ]
+
+
+async def test_long_chain_can_be_published_and_published_again_after_its_collection(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    """The second call also updates garbage records, so it needs more writes per chunk than comparisons."""
+    chunks = tenant.chain(make_tokens(range(120)), groups=[FULL])
+    await catalog.upload(tenant, chunks)
+    for _ in range(2):
+        assert all(created(await catalog.publish(tenant, chunks, VOLUME)))
+        assert [len(listed.replicas) for listed in (await catalog.chunks()).values()] == [1] * 120
+        catalog.clock.advance(40 * DAY_MS)
+        assert (await catalog.collect()).totals.chunks_removed == 120
+
+
+async def test_unregistered_model_is_rejected(catalog: RunningCatalog) -> None:
+    tenant = Tenant()
+    assert await rejection(catalog, tenant, tenant.chain(TOKENS)) == "UNKNOWN_MODEL"
+
+
+@pytest.mark.parametrize(
+    ("field", "overrides"),
+    [
+        ("start, end", {"end": 255}),
+        ("start, end", {"start": 16}),
+        ("start, end", {"start": 256, "end": 0}),
+        ("tail", {"tail": True}),
+        ("hash", {"hash": "abc"}),
+        ("parent", {"parent": ""}),
+        ("owner", {"owner": "ab"}),
+        ("tokens_sha256", {"tokens_sha256": "AB" * 32}),
+    ],
+)
+async def test_invalid_chunk_names_the_field(
+    catalog: RunningCatalog, tenant: Tenant, field: str, overrides: dict[str, object]
+) -> None:
+    (chunk,) = tenant.chain(ONE_CHUNK)
+    for name, value in overrides.items():
+        setattr(chunk, name, value)
+    assert await invalid_field(catalog.publish(tenant, [chunk])) == field
+
+
+@pytest.mark.parametrize("field", ["bucket", "key", "group", "content_id"])
+async def test_invalid_receipt_names_the_field(catalog: RunningCatalog, tenant: Tenant, field: str) -> None:
+    (chunk,) = tenant.chain(ONE_CHUNK)
+    setattr(chunk.receipts[1], field, "wrong")
+    assert await invalid_field(catalog.publish(tenant, [chunk])) == field

@@ -1,0 +1,96 @@
+"""Retention limits, pins and usage records, and the chunk listing that shows them."""
+
+from __future__ import annotations
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from services.catalog.facts.retention import ChunkUsage
+from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant, hashes, hex_id
+from tests.services.catalog.support.server import RunningCatalog, invalid_field
+
+
+async def record_use(catalog: RunningCatalog, tenant: Tenant, *chunks: pb.Chunk) -> int:
+    """Record a use and return the number of etcd keys written."""
+    return (await catalog.stub.RecordUse(pb.RecordUseRequest(chunks=tenant.ids(*chunks)))).written
+
+
+async def test_retention_override_can_be_set_and_reset(catalog: RunningCatalog) -> None:
+    retention = pb.Retention(owner=hex_id(16), idle_days=7, max_age_days=90)
+    for reset, expected in ((False, [retention]), (True, [])):
+        await catalog.stub.SetRetention(pb.SetRetentionRequest(retention=retention, reset=reset))
+        listing = await catalog.stub.ListRetentions(pb.ListRetentionsRequest())
+        assert list(listing.owners) == expected and listing.default_retention == pb.Retention(idle_days=30)
+
+
+async def test_pin_can_be_replaced_listed_and_removed(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+) -> None:
+    unknown = pb.Chunk(hash=hex_id())
+    response = await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[1], unknown), pinned_by="ann"))
+    assert response.unknown == [unknown.hash]
+    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[1]), pinned_by="bob", reason="demo"))
+    (pin,) = (await catalog.stub.ListPins(pb.ListPinsRequest(fingerprint=tenant.fingerprint))).pins
+    assert (pin.hash, pin.pinned_by, pin.reason) == (chain[1].hash, "bob", "demo")
+    assert (await catalog.stub.Unpin(pb.UnpinRequest(chunks=tenant.ids(*chain)))).removed == 1
+    assert not (await catalog.stub.ListPins(pb.ListPinsRequest())).pins
+
+
+async def test_usage_is_written_once_per_day_across_instances(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+) -> None:
+    catalog.clock.fixed_ms = 20_000 * DAY_MS
+    assert await record_use(catalog, tenant, chain[0], chain[1], chain[0]) == 2
+    assert await record_use(catalog, tenant, chain[0], chain[1]) == 0
+    async with catalog.second_instance() as other:
+        other.clock.fixed_ms = catalog.clock()
+        assert await record_use(other, tenant, chain[0]) == 0
+    catalog.clock.advance(DAY_MS)
+    assert await record_use(catalog, tenant, chain[0]) == 1
+    listed = await catalog.chunks()
+    usage = [(listed[chunk.hash].last_use_day, listed[chunk.hash].use_days) for chunk in chain[:3]]
+    assert usage == [(20_001, 2), (20_000, 1), (0, 0)]
+
+
+async def test_use_of_an_unpublished_chunk_is_not_cached_as_recorded(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunk = tenant.chain(TOKENS)[0]
+    assert await record_use(catalog, tenant, chunk) == 0
+    await catalog.write_records(tenant, [chunk])
+    assert await record_use(catalog, tenant, chunk) == 1
+
+
+def test_usage_only_moves_forward() -> None:
+    usage = ChunkUsage(last_day=100, days_used=3)
+    assert usage.used_on(99) == usage.used_on(100) == usage
+    assert usage.used_on(101) == ChunkUsage(101, 4)
+    assert ChunkUsage.decode(ChunkUsage.decode(None).used_on(7).encode()) == ChunkUsage(7, 1)
+
+
+async def test_publishing_a_child_counts_as_a_use_of_its_parent(catalog: RunningCatalog, tenant: Tenant) -> None:
+    _, parent = await catalog.checkpoint(tenant, TOKENS[:512])
+    assert (await catalog.chunks())[parent.hash].use_days == 0
+    await catalog.checkpoint(tenant, TOKENS)
+    assert (await catalog.chunks())[parent.hash].use_days == 1
+
+
+async def test_chunk_listing_pages_and_filters(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+    other_chunks = Tenant(tenant.fingerprint).chain(TOKENS)
+    await catalog.write_records(tenant, other_chunks)
+    update = tenant.replica_update(chain[0].hash, "unclaimed", pb.REPLICA_STATE_COPYING)
+    await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=[update]))
+    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[0]), pinned_by="ann"))
+
+    async def list_all(**filters: str) -> list[pb.ListedChunk]:
+        request, found = pb.ListChunksRequest(page_size=2, **filters), []
+        while True:
+            page = await catalog.stub.ListChunks(request)
+            found += page.chunks
+            if not page.next_page_token:
+                return found
+            request.page_token = page.next_page_token
+
+    assert [listed.chunk.hash for listed in await list_all()] == sorted(hashes(chain + other_chunks))
+    assert [listed.chunk.hash for listed in await list_all(owner=tenant.owner)] == sorted(hashes(chain))
+    (listed,) = await list_all(fingerprint=tenant.fingerprint, hash_prefix=chain[0].hash[:10])
+    assert (listed.chunk, list(listed.replicas), listed.pin.pinned_by) == (chain[0], [update.replica], "ann")
+    assert await list_all(hash_prefix=chain[0].hash[:10]) == [listed]
+    assert await invalid_field(list_all(page_token="wrong")) == "page_token"
+    assert await invalid_field(catalog.stub.ListChunks(pb.ListChunksRequest(page_size=501))) == "page_size"

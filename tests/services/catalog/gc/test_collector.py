@@ -1,0 +1,182 @@
+"""Garbage collection and purge against real etcd and MinIO, including killed processes and the periodic loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
+
+import pytest
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import Upload
+from libs.s3.errors import StoreDeniedError, StoreUnavailableError
+from services.catalog.errors import CollectionInterruptedError, CollectionRunningError
+from services.catalog.etcd.errors import EtcdUnavailableError
+from services.catalog.gc.collector import collect_periodically
+from services.catalog.gc.run import Step
+from services.catalog.server import unix_ms
+from tests.services.catalog.support.crashing_collector import crashing_collector
+from tests.services.catalog.support.factories import (
+    DAY_MS,
+    FULL,
+    HOUR_MS,
+    OTHER_TOKENS,
+    TOKENS,
+    Tenant,
+    hashes,
+    hex_id,
+    make_tokens,
+    object_keys,
+)
+from tests.services.catalog.support.server import VOLUME, RunningCatalog, job_result
+
+
+async def start_upload(catalog: RunningCatalog, key: str) -> Upload:
+    """Start a multipart upload and abandon it after one part."""
+    client = catalog.store._client
+    upload = await asyncio.to_thread(client.create_upload, key)
+    await asyncio.to_thread(client.upload_part, upload, 1, memoryview(b"part"))
+    return upload
+
+
+async def unfinished_uploads(catalog: RunningCatalog, prefix: str = "") -> list[str]:
+    return sorted([upload.key async for page in catalog.store.uploads(prefix) for upload in page])
+
+
+async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS)
+    await catalog.upload(tenant, tenant.chain(make_tokens([4])))
+    await catalog.store.put("v1/not-a-chunk", b"x")
+    catalog.clock.advance(40 * DAY_MS)
+    predicted = await catalog.collect(dry_run=True)
+    assert len(await catalog.chunks()) == 4
+    actual = await catalog.collect()
+    assert sorted(predicted.collected, key=str) == sorted(actual.collected, key=str) and len(actual.collected) == 6
+    totals = actual.totals
+    assert (totals.chunks_removed, totals.objects_removed, totals.objects_waiting, totals.foreign_objects) == (
+        4,
+        2,
+        8,
+        1,
+    )
+    assert not await catalog.chunks() and await catalog.objects() == object_keys(chunks) | {"v1/not-a-chunk"}
+    assert catalog.metric("segue_catalog_collected_total", reason="idle") == 4
+    assert catalog.metric("segue_catalog_collected_total", reason="orphaned") == 2
+
+
+async def test_purge_empties_the_bucket_and_notifies_volumes(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
+    for dry_run in (True, False):
+        result = await job_result(catalog.stub.Purge(pb.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
+        assert (result.totals.chunks_removed, result.totals.objects_removed, result.volume_ids) == (4, 8, [VOLUME])
+    assert not await catalog.objects() and not await catalog.chunks()
+    await catalog.wait_for_demands(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks)))
+
+
+async def test_only_old_uploads_of_chunks_are_aborted(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunk = tenant.chain(OTHER_TOKENS)[0]
+    key, foreign_keys = chunk.receipts[0].key, ["backup.tar", "v1/-not-a-chunk"]
+    upload = await start_upload(catalog, key)
+    for foreign_key in foreign_keys:
+        await start_upload(catalog, foreign_key)
+    result = await catalog.collect()
+    assert not result.collected and (result.totals.uploads_aborted, result.totals.uploads_waiting) == (0, 1)
+
+    catalog.clock.advance(2 * HOUR_MS)
+    predicted = await catalog.collect(dry_run=True)
+    assert predicted.totals.uploads_aborted == 1 and await unfinished_uploads(catalog) == [*foreign_keys, key]
+    (item,) = (await catalog.collect()).collected
+    assert [item] == list(predicted.collected) and (item.key, item.hash) == (key, chunk.hash)
+    assert await unfinished_uploads(catalog) == foreign_keys
+    assert catalog.metric("segue_catalog_collected_total", reason="unfinished_upload") == 1
+
+    await catalog.store.abort(upload)  # Aborting twice is not an error.
+    await catalog.checkpoint(tenant, OTHER_TOKENS)
+    assert not (await catalog.collect()).collected
+
+
+async def test_uploads_of_other_buckets_and_prefixes_are_not_listed(catalog: RunningCatalog) -> None:
+    async with catalog.second_instance(s3_bucket=f"other-{hex_id(8)}") as other:
+        await other.store.ensure_bucket(create=True)
+        await start_upload(other, "v1/key")
+    await start_upload(catalog, "elsewhere/key")
+    own = await start_upload(catalog, "v1/key")
+    assert [upload.upload_id async for page in catalog.store.uploads("v1/") for upload in page] == [own.upload_id]
+
+
+async def test_collection_succeeds_without_the_permission_to_list_uploads(
+    catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start_upload(catalog, tenant.chain(TOKENS)[0].receipts[0].key)
+    denied = Mock(side_effect=StoreDeniedError("store:1", "AccessDenied"))
+    monkeypatch.setattr(catalog.store._client, "list_uploads", denied)
+    totals = (await catalog.collect()).totals
+    assert denied.called and (totals.uploads_aborted, totals.uploads_waiting) == (0, 0)
+
+
+@pytest.mark.slow
+async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningCatalog, tenant: Tenant) -> None:
+    # Every phase gets work: expired and pinned chunks, an unclaimed volume, orphans, an upload and a decision.
+    await catalog.checkpoint(tenant, TOKENS, VOLUME)
+    pinned = await catalog.checkpoint(tenant, OTHER_TOKENS, VOLUME)
+    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(pinned[1])))
+    await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=[tenant.replica_update(pinned[1].hash, "unclaimed")]))
+    await catalog.upload(tenant, tenant.chain(make_tokens([4])) + tenant.chain(TOKENS[:256], seed=1))
+    await start_upload(catalog, tenant.chain(make_tokens([5]))[0].receipts[0].key)
+    record = pb.DecisionRecord(request_id="r", decided_ms=unix_ms())
+    await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[record]))
+
+    catalog.clock.advance(40 * DAY_MS)
+    async with crashing_collector(catalog) as collector:
+        for step in Step:
+            if step is Step.TOMBSTONE_DROPPED:
+                catalog.clock.advance(2 * HOUR_MS)
+            await collector.crash_at(step)
+            await catalog.assert_consistent()
+    assert set(await catalog.chunks()) == set(hashes(pinned))
+
+    for _ in range(2):
+        catalog.clock.advance(9 * DAY_MS)
+        await catalog.collect()
+        await catalog.assert_consistent()
+    assert await catalog.objects() == object_keys(pinned)
+    assert not (await catalog.stub.ListDecisions(pb.ListDecisionsRequest())).records
+    assert not any(listed.replicas for listed in (await catalog.chunks()).values())
+
+
+@pytest.mark.slow
+async def test_lookups_are_served_while_many_chunks_are_collected(catalog: RunningCatalog, tenant: Tenant) -> None:
+    tenants, tokens = [Tenant(tenant.fingerprint) for _ in range(85)], make_tokens([1] * 120)
+    for other in tenants:
+        await catalog.write_records(other, other.chain(tokens, groups=[FULL]))
+    collection, lookups = asyncio.create_task(catalog.collect(dry_run=True)), 0
+    while not collection.done():
+        assert len((await catalog.stub.Lookup(tenants[0].lookup(tokens[:512]))).entries) == 2
+        lookups += 1
+    totals = collection.result().totals
+    assert totals.chunks_examined == totals.chunks_removed == 85 * 120
+    assert lookups > 3
+
+
+async def test_periodic_collection_survives_outages_but_not_bugs() -> None:
+    outcomes = [
+        CollectionRunningError("other-host"),
+        EtcdUnavailableError("etcd:1", "connection refused"),
+        StoreUnavailableError("s3:1", "connection refused"),
+        CollectionInterruptedError("the lease expired"),
+        pb.CollectGarbageResponse(done=True),
+        pb.CollectGarbageResponse(done=True, bucket_owner_mismatch=True),
+        KeyError("a bug"),
+    ]
+
+    async def collect(request: pb.CollectGarbageRequest) -> AsyncIterator[pb.CollectGarbageResponse]:
+        assert not request.dry_run
+        yield pb.CollectGarbageResponse()
+        outcome = outcomes.pop(0)
+        if isinstance(outcome, Exception):
+            raise outcome
+        yield outcome
+
+    with pytest.raises(KeyError, match="a bug"):
+        await collect_periodically(Mock(collect=collect), interval_s=0.001)

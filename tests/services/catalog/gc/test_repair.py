@@ -1,0 +1,115 @@
+"""Repair removes chunks whose objects are missing, but never because the bucket is wrong or unavailable."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import ObjectStat
+from libs.s3.errors import StoreUnavailableError
+from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from services.catalog.gc.run import Step
+from tests.services.catalog.support.crashing_collector import crashing_collector
+from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, make_tokens, object_keys
+from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, invalid_field, job_result
+
+
+@pytest.fixture(autouse=True)
+async def claim_bucket(catalog: RunningCatalog) -> None:
+    assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
+
+
+async def repair(catalog: RunningCatalog, **options: Any) -> pb.RepairResponse:
+    return await job_result(catalog.stub.Repair(pb.RepairRequest(**options)))
+
+
+async def test_intact_cache_is_not_changed(catalog: RunningCatalog, tenant: Tenant) -> None:
+    await catalog.checkpoint(tenant, TOKENS)
+    result = await repair(catalog)
+    assert not result.collected and not result.missing and result.totals.objects_examined == 8
+    assert len(await catalog.chunks()) == 4
+
+
+async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_pins(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
+    unrelated = await catalog.checkpoint(tenant, OTHER_TOKENS)
+    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chunks[2])))
+    lost_key = chunks[1].receipts[1].key
+    await catalog.store.remove(lost_key)
+
+    for dry_run in (True, False):
+        assert len(await catalog.chunks()) == 6
+        result = await repair(catalog, dry_run=dry_run)
+        assert [item.key for item in result.missing] == [lost_key] and result.pinned == 1
+        assert hashes(result.collected) == hashes(reversed(chunks[1:]))
+    assert set(await catalog.chunks()) == {chunks[0].hash, *hashes(unrelated)}
+    await catalog.assert_consistent()
+    assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == 3
+    await catalog.wait_for_demands(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks[1:])))
+
+    await catalog.checkpoint(tenant, TOKENS)
+    assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
+
+
+async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+    assert not (await repair(catalog, owner="ab" * 16)).collected
+    assert not (await repair(catalog, fingerprint="ab" * 32)).collected
+    result = await repair(catalog, fingerprint=tenant.fingerprint, owner=tenant.owner)
+    assert {item.key for item in result.missing} == object_keys(chain) and not await catalog.chunks()
+    assert await invalid_field(repair(catalog, owner="not hex")) == "owner"
+
+
+async def test_repair_requires_a_matching_ownership_marker(catalog: RunningCatalog, chain: list[pb.Chunk]) -> None:
+    await catalog.store.remove(MARKER_KEY)
+    assert (await expect_error(repair(catalog), "FAILED_PRECONDITION")).reason == "BUCKET_NOT_OWNED"
+    await catalog.store.put(MARKER_KEY, b"another cluster")
+    await expect_error(repair(catalog, dry_run=True), "FAILED_PRECONDITION")
+    assert len(await catalog.chunks()) == len(chain)
+
+
+async def test_bucket_that_disappears_during_the_search_removes_nothing(
+    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stat_in_deleted_bucket(_key: str) -> None:
+        await catalog.store.remove(MARKER_KEY)
+
+    monkeypatch.setattr(catalog.store, "stat", stat_in_deleted_bucket)
+    await expect_error(repair(catalog), "FAILED_PRECONDITION")
+    assert len(await catalog.chunks()) == len(chain)
+
+
+async def test_object_that_reappears_is_not_lost(
+    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count = len(object_keys(chain))
+    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=[None] * count + [ObjectStat(1, "etag")] * count))
+    result = await repair(catalog)
+    assert len(result.missing) == count and not result.collected
+
+
+async def test_unavailable_store_ends_the_repair(
+    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=StoreUnavailableError("store:1", "InternalError")))
+    await expect_error(repair(catalog), "UNAVAILABLE")
+    assert len(await catalog.chunks()) == len(chain)
+
+
+@pytest.mark.slow
+async def test_sigkill_during_a_repair_leaves_a_prefix_of_the_chain(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, make_tokens(range(70)))
+    await catalog.store.remove(chunks[2].receipts[0].key)
+    # Each transaction removes 15 chunks.
+    crashes = [(Step.LOCKED, 1, 70), (Step.MARKED, 1, 70), (Step.CHUNKS_REMOVED, 1, 55), (Step.CHUNKS_REMOVED, 2, 25)]
+    async with crashing_collector(catalog) as collector:
+        for step, occurrence, remaining in crashes:
+            await collector.crash_at(step, occurrence, repair=True)
+            assert set(await catalog.chunks()) == set(hashes(chunks[:remaining]))
+    await repair(catalog)
+    assert set(await catalog.chunks()) == set(hashes(chunks[:2]))
+    await catalog.assert_consistent()

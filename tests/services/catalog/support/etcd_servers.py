@@ -1,0 +1,133 @@
+"""Private etcd servers for tests that kill etcd, restore it from a backup or require authentication."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aetcd import rpc
+
+from cli.embedded.children import Child, ChildSpec, Supervisor
+from cli.embedded.etcd import EtcdServer, find_etcd
+from cli.embedded.polling import poll
+from cli.embedded.ports import free_ports
+from services.catalog.etcd.client import EtcdClient, Tls
+from services.catalog.etcd.errors import EtcdUnavailableError
+from services.catalog.etcd.transaction import prefix_end
+from tests.support.certificates import create_authority, create_certificate
+
+
+class DisposableEtcd:
+    """An etcd server that keeps its address across kills and restores."""
+
+    def __init__(self, supervisor: Supervisor, server: EtcdServer, child: Child) -> None:
+        self._supervisor = supervisor
+        self._server = server
+        self._child = child
+        self._backup = server.data_dir.with_name("backup")
+        self.endpoint = server.endpoint
+
+    async def kill(self) -> None:
+        """Send SIGKILL and wait until the supervisor has restarted the server."""
+        restarts = self._child.restarts
+        self._child.kill()
+        await self._child.wait_restarted(restarts + 1)
+
+    async def back_up(self) -> None:
+        async with self._stopped():
+            shutil.copytree(self._server.data_dir, self._backup)
+
+    async def restore(self) -> None:
+        """Return to the state at `back_up`, which also takes the revision back."""
+        async with self._stopped():
+            shutil.rmtree(self._server.data_dir)
+            shutil.copytree(self._backup, self._server.data_dir)
+            self._server.data_dir.chmod(0o700)
+
+    @asynccontextmanager
+    async def _stopped(self) -> AsyncIterator[None]:
+        # A graceful stop would wait several seconds for open watch streams.
+        self._child.kill()
+        await self._supervisor.stop(self._child)
+        yield
+        self._child = await self._supervisor.start(self._server.spec())
+
+
+@asynccontextmanager
+async def disposable_etcd(folder: Path) -> AsyncIterator[DisposableEtcd]:
+    server = EtcdServer.in_dir(folder / "etcd")
+    if not server.safe_to_kill:
+        pytest.skip(f"unsupported here: etcd {server.version} may lose data under SIGKILL")
+    async with Supervisor() as supervisor:
+        yield DisposableEtcd(supervisor, server, await supervisor.start(server.spec()))
+
+
+@dataclass(frozen=True)
+class SecuredEtcd:
+    """An etcd server that requires a client certificate and a login.
+
+    The users "root" and "segue" have the password "secret", and "segue" may access only keys under "segue/". `folder`
+    holds the contents of `tls` as ca.pem, client.pem and client.key.
+    """
+
+    endpoint: str
+    tls: Tls
+    folder: Path
+
+
+@asynccontextmanager
+async def secured_etcd(folder: Path) -> AsyncIterator[SecuredEtcd]:
+    create_authority(folder, "ca")
+    for name in ("server", "client"):
+        create_certificate(folder, name, "IP:127.0.0.1,DNS:localhost")
+    tls = Tls(*((folder / name).read_bytes() for name in ("ca.pem", "client.pem", "client.key")))
+    client_port, peer_port = free_ports(2)
+    endpoint, peer_url = f"127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"
+    argv = (
+        str(find_etcd().path),
+        f"--data-dir={folder / 'data'}",
+        f"--listen-client-urls=https://{endpoint}",
+        f"--advertise-client-urls=https://{endpoint}",
+        f"--listen-peer-urls={peer_url}",
+        f"--initial-advertise-peer-urls={peer_url}",
+        f"--initial-cluster=default={peer_url}",
+        f"--trusted-ca-file={folder / 'ca.pem'}",
+        f"--cert-file={folder / 'server.pem'}",
+        f"--key-file={folder / 'server.key'}",
+        "--client-cert-auth",
+        "--bcrypt-cost=4",
+        "--log-level=error",
+    )
+    async with Supervisor() as supervisor:
+        await supervisor.start(ChildSpec(name="etcd", argv=argv, drop_env_prefixes=("ETCD_",)))
+        async with etcd_client(endpoint, tls=tls) as client:
+            async for _ in poll("etcd responds"):
+                with suppress(EtcdUnavailableError):
+                    await client.revision()
+                    break
+            await _enable_authentication(client._auth)
+        yield SecuredEtcd(endpoint, tls, folder)
+
+
+async def _enable_authentication(auth: Any) -> None:
+    for name in ("root", "segue"):
+        await auth.UserAdd(rpc.AuthUserAddRequest(name=name, password="secret"))
+        await auth.RoleAdd(rpc.AuthRoleAddRequest(name=name))
+        await auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user=name, role=name))
+    permission = rpc.Permission(permType=rpc.Permission.READWRITE, key=b"segue/", range_end=prefix_end(b"segue/"))
+    await auth.RoleGrantPermission(rpc.AuthRoleGrantPermissionRequest(name="segue", perm=permission))
+    await auth.AuthEnable(rpc.AuthEnableRequest())
+
+
+@asynccontextmanager
+async def etcd_client(endpoint: str, timeout_s: float = 60.0, **options: Any) -> AsyncIterator[EtcdClient]:
+    client = EtcdClient(endpoint, timeout_s=timeout_s, **options)
+    try:
+        yield client
+    finally:
+        await client.close()

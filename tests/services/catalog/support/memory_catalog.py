@@ -1,0 +1,150 @@
+"""The real catalog components on in-memory storage and a manual clock, for race and crash tests."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+
+from prometheus_client import CollectorRegistry
+
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.service.errors import ServiceError
+from services.catalog.api.servicer import CatalogServicer
+from services.catalog.etcd.transaction import Put
+from services.catalog.facts.schema import ChunkRecordKind, Keys, encode_proto, last_part
+from services.catalog.metrics import CatalogMetrics
+from services.catalog.server import create_servicer
+from services.catalog.settings import CatalogSettings
+from tests.services.catalog.support.factories import DAY_MS, Tenant, make_model, make_tokens, object_keys
+from tests.services.catalog.support.memory_stores import EtcdState, Hook, MemoryEtcd, MemoryObject, MemoryStore, no_hook
+from tests.services.catalog.support.server import job_result
+
+FINGERPRINT = "ab" * 32
+TENANTS = [Tenant(FINGERPRINT, salt * 32, valid_objects=True) for salt in ("11", "22")]
+SEQUENCES = {
+    "main": make_tokens([7, 1, 1], extra=32),
+    "early_fork": make_tokens([7, 2, 2]),
+    "late_fork": make_tokens([7, 1, 3]),
+    # The third chunk of "main" supersedes this sequence's tail.
+    "short": make_tokens([7, 1]) + [1] * 48,
+}
+_SETTINGS = CatalogSettings(gc_idle_days=3, gc_grace_s=3_600, gc_volume_days=5, decision_days=2)
+_METRICS = CatalogMetrics(CollectorRegistry())
+
+
+@cache
+def chain_of(sequence: str, tenant: int = 0, seed: int = 0) -> tuple[pb.Chunk, ...]:
+    """Return the chunks of one of `SEQUENCES`. They are shared between tests and must not be modified."""
+    return tuple(TENANTS[tenant].chain(SEQUENCES[sequence], seed=seed))
+
+
+class SimulatedCrash(Exception):
+    """A hook raises this to abandon an operation before its next storage request."""
+
+
+async def crash() -> None:
+    raise SimulatedCrash
+
+
+@dataclass
+class BeforeRequest:
+    """A hook that runs `action` before the storage request with the given number, counted from 1."""
+
+    number: int
+    action: Callable[[], Awaitable[object]]
+    requests: int = 0
+
+    async def __call__(self) -> None:
+        self.requests += 1
+        if self.requests == self.number:
+            await self.action()
+
+    @property
+    def fired(self) -> bool:
+        return self.requests >= self.number
+
+
+@dataclass
+class MemoryCatalog:
+    """A cluster with one model. Chunks expire after 3 idle days, objects an hour later and volumes after 5 days.
+
+    Attributes:
+        claimed: The volumes that count as having a registered worker.
+        unchecked: Kinds of keys whose comparisons etcd skips, which lets a test show that they are necessary.
+    """
+
+    now_ms: int = 20_000 * DAY_MS
+    etcd: EtcdState = field(default_factory=EtcdState)
+    objects: dict[str, MemoryObject] = field(default_factory=dict)
+    claimed: set[str] = field(default_factory=set)
+    unchecked: Collection[str] = ()
+    keys = Keys(_SETTINGS.etcd_prefix)
+
+    def __post_init__(self) -> None:
+        self.etcd.transact((), [Put(self.keys.model(FINGERPRINT), encode_proto(make_model(FINGERPRINT)))], ())
+
+    def process(self, hook: Hook = no_hook) -> CatalogServicer:
+        """Return a fresh catalog instance that awaits `hook` before each storage request."""
+        store = MemoryStore(self.objects, lambda: self.now_ms, hook)
+        etcd = MemoryEtcd(self.etcd, hook, self.unchecked)
+        servicer = create_servicer(_SETTINGS, etcd, store, _METRICS, store.now_ms)
+        servicer.endpoint_watcher._volumes = frozenset(self.claimed)
+        return servicer
+
+    def upload(self, chunks: Sequence[pb.Chunk]) -> None:
+        for tenant in TENANTS:
+            for key in object_keys(chunk for chunk in chunks if chunk.owner == tenant.owner):
+                self.objects.setdefault(key, MemoryObject(tenant.bodies[key], self.now_ms))
+
+    async def publish(self, chunks: Sequence[pb.Chunk], volume_id: str = "", hook: Hook = no_hook) -> bool:
+        """Return whether the catalog accepted the chunks."""
+        request = pb.PublishRequest(fingerprint=FINGERPRINT, chunks=chunks, volume_id=volume_id)
+        try:
+            await self.process(hook).publisher.publish(request)
+        except ServiceError:
+            return False
+        return True
+
+    async def checkpoint(self, chunks: Sequence[pb.Chunk], volume_id: str = "") -> None:
+        """Upload and publish the chunks, which must succeed."""
+        self.upload(chunks)
+        assert await self.publish(chunks, volume_id)
+
+    async def collect(self, hook: Hook = no_hook, *, dry_run: bool = False) -> pb.CollectGarbageResponse:
+        return await job_result(self.process(hook).collector.collect(pb.CollectGarbageRequest(dry_run=dry_run)))
+
+    async def purge(self, tenant: int, include_pinned: bool = False, hook: Hook = no_hook) -> pb.PurgeResponse:
+        request = pb.PurgeRequest(owner=TENANTS[tenant].owner, include_pinned=include_pinned)
+        return await job_result(self.process(hook).collector.purge(request))
+
+    async def pin(self, chunk: pb.Chunk) -> None:
+        await self.process().pins.pin(pb.PinRequest(chunks=TENANTS[0].ids(chunk)))
+
+    async def unpin(self, chunk: pb.Chunk) -> None:
+        await self.process().pins.unpin(pb.UnpinRequest(chunks=TENANTS[0].ids(chunk)))
+
+    async def use(self, chunk: pb.Chunk) -> None:
+        await self.process().usage.record(pb.RecordUseRequest(chunks=TENANTS[0].ids(chunk)))
+
+    def chunks(self) -> dict[str, pb.Chunk]:
+        return {last_part(kv.key): pb.Chunk.FromString(kv.value) for kv in self.etcd.under(self.keys.records("chunks"))}
+
+    def hashes_with(self, kind: ChunkRecordKind) -> set[str]:
+        """Return the chunk hashes that have a record of this kind."""
+        return {self.keys.split(kv.key)[2] for kv in self.etcd.under(self.keys.records(kind))}
+
+    def orphans(self) -> set[str]:
+        """Return the keys of the chunk objects that no chunk refers to."""
+        return {key for key in self.objects if key.startswith("v1/")} - object_keys(self.chunks().values())
+
+    def assert_consistent(self) -> None:
+        """Assert the invariants that must hold between any two storage requests."""
+        chunks = self.chunks()
+        assert object_keys(chunks.values()) <= set(self.objects), "inconsistent: a chunk has lost an object"
+        for chunk in chunks.values():
+            if chunk.start:
+                assert chunk.parent in chunks, "inconsistent: a chunk has lost its parent"
+                assert chunks[chunk.parent].end == chunk.start and not chunks[chunk.parent].tail
+        for kind in ("pins", "uses", "replicas"):
+            assert self.hashes_with(kind) <= set(chunks), f"inconsistent: {kind} have outlived their chunk"

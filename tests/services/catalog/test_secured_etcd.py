@@ -1,0 +1,126 @@
+"""The etcd client and whole catalogs against an etcd that requires client certificates and a login."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+import pytest
+
+from cli.embedded.minio import MinioServer
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from services.catalog.etcd.client import Login, Tls
+from services.catalog.etcd.errors import EtcdDeniedError, EtcdError
+from services.catalog.etcd.transaction import Put
+from services.catalog.etcd.watch import Changes, Snapshot, watch_prefix
+from services.catalog.parallel import gather
+from services.catalog.settings import CatalogSettings
+from tests.services.catalog.support.etcd_servers import SecuredEtcd, etcd_client, secured_etcd
+from tests.services.catalog.support.factories import TOKENS, hashes, hex_id, registration
+from tests.services.catalog.support.server import (
+    VOLUME,
+    catalog_settings,
+    expect_error,
+    found_hashes,
+    job_result,
+    running_catalog,
+)
+
+pytestmark = pytest.mark.slow
+
+ROOT_LOGIN = Login("root", "secret")
+
+
+@pytest.fixture(scope="module")
+async def secured(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SecuredEtcd]:
+    async with secured_etcd(tmp_path_factory.mktemp("secured-etcd")) as server:
+        yield server
+
+
+def restricted_settings(secured: SecuredEtcd, s3: MinioServer, prefix: str) -> CatalogSettings:
+    """Return settings with the login that may access only "segue/"."""
+    return catalog_settings(
+        secured.endpoint,
+        s3,
+        prefix,
+        etcd_user="segue",
+        etcd_password="secret",
+        etcd_ca_file=secured.folder / "ca.pem",
+        etcd_cert_file=secured.folder / "client.pem",
+        etcd_key_file=secured.folder / "client.key",
+        s3_bucket=f"test-{hex_id(8)}",
+    )
+
+
+async def test_client_logs_in_again_when_its_token_is_stale(secured: SecuredEtcd) -> None:
+    async with (
+        etcd_client(secured.endpoint, tls=secured.tls, login=ROOT_LOGIN) as client,
+        aclosing(watch_prefix(client, b"p/")) as stream,
+    ):
+        lease, _ = await client.grant_lease(60)
+        assert await client.extend_lease(lease) == 60
+        assert isinstance(await anext(stream), Snapshot)
+        client._token = "stale.1"  # etcd forgets all tokens when it restarts.
+        assert (await client.transact(success=[Put(b"p/k", b"")])).succeeded
+        assert client._token != "stale.1"
+        client._token = "stale.2"
+        while not isinstance(await anext(stream), Changes):
+            pass
+
+
+@pytest.mark.parametrize("login", [None, Login("root", "wrong"), Login("unknown", "secret")])
+async def test_wrong_login_is_reported_as_denied(secured: SecuredEtcd, login: Login | None) -> None:
+    async with etcd_client(secured.endpoint, tls=secured.tls, login=login) as client:
+        with pytest.raises(EtcdDeniedError, match="user, password"):
+            await client.get(b"x")
+
+
+async def test_client_without_a_certificate_cannot_read(secured: SecuredEtcd) -> None:
+    for tls in (None, Tls(secured.tls.ca)):
+        async with etcd_client(secured.endpoint, tls=tls, login=ROOT_LOGIN) as client:
+            with pytest.raises(EtcdError):
+                await client.get(b"x")
+
+
+async def test_missing_permission_is_an_internal_error(secured: SecuredEtcd, s3_server: MinioServer) -> None:
+    async with running_catalog(restricted_settings(secured, s3_server, "forbidden/")) as catalog:
+        error = await expect_error(catalog.stub.ListModels(pb.ListModelsRequest()), "INTERNAL")
+    assert "role" in error.message
+
+
+async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_only(
+    secured: SecuredEtcd, s3_server: MinioServer
+) -> None:
+    settings = restricted_settings(secured, s3_server, "segue/")
+    async with running_catalog(settings) as first, running_catalog(settings) as second:
+        await first.store.ensure_bucket(create=True)
+        tenant = await first.register_tenant()
+        chunks = tenant.chain(TOKENS)
+        await first.upload(tenant, chunks)
+        results = await gather(catalog.publish(tenant, chunks, VOLUME) for catalog in (first, second) * 2)
+        assert sum(published.created for result in results for published in result) == len(chunks)
+        for catalog in (first, second):
+            await catalog.wait_for_workers("w")
+            response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
+            assert found_hashes(response) == hashes(chunks)
+            assert {replica.volume_id for replica in response.entries[0].replicas} == {VOLUME}
+
+        old = await first.stub.Register(registration("w"))
+        new = await second.stub.Register(registration("w"))
+        alive = await first.stub.KeepAlive(pb.KeepAliveRequest(worker="w", epoch=old.epoch, lease_id=old.lease_id))
+        assert alive.latest_epoch == new.epoch > old.epoch
+        error = await expect_error(first.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
+        assert error.reason == "DUPLICATE_WORKER"
+
+        await first.stub.SetDemands(pb.SetDemandsRequest(demands=[tenant.demand(chunks[0].hash, VOLUME)]))
+        demand_map = await second.wait_for_demands(lambda latest: latest.demands)
+        assert demand_map.demands[0].chunk.hash == chunks[0].hash
+
+        outcomes = await asyncio.gather(*(catalog.collect() for catalog in (first, second) * 2), return_exceptions=True)
+        failures = [outcome.code().name for outcome in outcomes if isinstance(outcome, Exception)]
+        assert len(failures) < len(outcomes) and set(failures) <= {"ABORTED"}
+
+        purged = await job_result(second.stub.Purge(pb.PurgeRequest(owner=tenant.owner)))
+        assert purged.totals.chunks_removed == len(chunks)
+        assert not found_hashes(await first.stub.Lookup(tenant.lookup(TOKENS)))

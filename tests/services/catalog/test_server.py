@@ -1,0 +1,94 @@
+"""Startup, startup errors and shutdown of `python -m services.catalog`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+
+from cli.embedded.children import Supervisor
+from cli.embedded.etcd import EtcdServer
+from cli.embedded.minio import MinioServer
+from cli.embedded.services import ServiceAddress, service_spec
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.service.settings import SettingsError, load
+from services.catalog.settings import CatalogSettings
+from tests.services.catalog.support.factories import hex_id, registration
+from tests.services.catalog.support.server import TIMEOUT_S, expect_error
+from tests.support.processes import run_command
+
+
+@pytest.fixture
+def base_settings(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> dict[str, str]:
+    timeouts = {"etcd_timeout_s": "60", "s3_timeout_s": "60"}
+    return {"etcd_endpoint": etcd_server.endpoint, "etcd_prefix": prefix, **timeouts, **s3_server.service_settings}
+
+
+async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings: dict[str, str]) -> None:
+    address = ServiceAddress.allocate()
+    spec = service_spec("catalog", address, base_settings | {"s3_bucket": f"new-{hex_id(4)}"}, restart=False)
+    async with Supervisor() as supervisor:
+        child = await supervisor.start(spec)
+        with grpc.insecure_channel(address.target) as blocking:
+            assert "segue.v1.Catalog" in await asyncio.to_thread(
+                ProtoReflectionDescriptorDatabase(blocking).get_services
+            )
+        async with grpc.aio.insecure_channel(address.target) as channel:
+            health = await health_pb2_grpc.HealthStub(channel).Check(
+                health_pb2.HealthCheckRequest(service="segue.v1.Catalog")
+            )
+            assert health.status == health_pb2.HealthCheckResponse.SERVING
+            stub = catalog_pb2_grpc.CatalogStub(channel)
+            stream = stub.WatchEndpoints(pb.WatchEndpointsRequest())
+            await stream.read()
+            assert (await stub.Register(registration("w"))).epoch > 0
+            assert len((await stream.read()).endpoints) == 1
+            child.kill(signal.SIGTERM)
+            # This message shows that the catalog ended the stream itself, without waiting for a shutdown timeout.
+            assert "catalog is shutting down" in (await expect_error(stream.read(), "UNAVAILABLE")).message
+        await child.wait_ended(TIMEOUT_S)
+        assert child.exit_code == 0, child.tail
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("overrides", "pattern"),
+    [
+        (
+            {"etcd_endpoint": "127.0.0.1:1", "startup_wait_s": "0.5"},
+            "etcd at 127.0.0.1:1 is unavailable.*etcd_endpoint",
+        ),
+        ({"s3_secret_key": "wrong"}, "denies access"),
+        ({"s3_bucket": "never-made", "s3_create_bucket": "false"}, "has no bucket 'never-made'"),
+        ({"s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": "0.5"}, "127.0.0.1:9 is unavailable"),
+        ({"etcd_ca_file": "/nonexistent/ca.pem"}, "ca.pem cannot be read"),
+    ],
+)
+async def test_failed_start_explains_its_cause(
+    base_settings: dict[str, str], overrides: dict[str, str], pattern: str
+) -> None:
+    spec = service_spec("catalog", ServiceAddress.allocate(), base_settings | overrides)
+    result = await run_command(spec.argv, TIMEOUT_S, env=os.environ | spec.env)
+    assert result.code == 1 and re.search(pattern, result.output), result.output
+    assert "Traceback" not in result.output and base_settings["s3_secret_key"] not in result.output
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [
+        ("ETCD_PREFIX", "no-slash"),
+        ("S3_ENDPOINT", "127.0.0.1:9000"),
+        ("LEASE_TTL_S", "1"),
+        ("ETCD_USER", "no-password"),
+    ],
+)
+def test_invalid_setting_is_named_in_the_error(variable: str, value: str) -> None:
+    with pytest.raises(SettingsError, match=f"(?i){variable}"):
+        load(CatalogSettings, [], {f"SEGUE_CATALOG_{variable}": value})
