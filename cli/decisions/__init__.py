@@ -1,1 +1,5 @@
-"""`segue decisions`: where requests went and why, from the recorded facts; and whether the policy still decides so."""
+"""`segue decisions`: inspect and replay the routing decisions that the catalog has stored.
+
+`app` defines the commands, `records` parses filters and builds JSON, `tables` renders text, and `replay` runs the
+current routing code on a stored decision.
+"""

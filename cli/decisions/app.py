@@ -1,4 +1,4 @@
-"""The commands."""
+"""The commands `segue decisions list`, `show` and `replay`, which read decision records from the catalog."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ import typer
 
 from cli.connection import Json, Target, connect, fail, run
 from cli.decisions import tables
-from cli.decisions.records import moment_of, plain, reason_of
-from cli.decisions.replay import Different, NotReplayableError, replay
+from cli.decisions.records import parse_reason, parse_time, to_json
+from cli.decisions.replay import NotReplayableError, ReplayResult, replay
 from cli.output import bar, print_json
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
 app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="Where requests went and why; whether the policy would decide so again.",
+    help="Inspect and replay recorded routing decisions.",
 )
 
-_PAGE = 200
+_PAGE_SIZE = 200
 
-Since = Annotated[str, typer.Option(metavar="TIME", help="Not older: 90s, 15m, 2h, 3d ago, or an ISO 8601 time.")]
-Until = Annotated[str, typer.Option(metavar="TIME", help="Older than this.")]
-Worker = Annotated[str, typer.Option(metavar="NAME", help="Offered to this worker, in any attempt.")]
+Since = Annotated[str, typer.Option(metavar="TIME", help="Start time: an age (90s, 15m, 2h, 3d) or ISO 8601.")]
+Until = Annotated[str, typer.Option(metavar="TIME", help="End time, in the same forms as --since.")]
+Worker = Annotated[str, typer.Option(metavar="NAME", help="Only decisions with an attempt on this worker.")]
 Reason = Annotated[
     str,
-    typer.Option(metavar="WORD", help="An attempt ended so (completed, timed-out, worker-lost, …) or was declined so."),
+    typer.Option(metavar="WORD", help="Only this outcome or decline reason, such as worker-lost or queue-full."),
 ]
-Model = Annotated[str, typer.Option(metavar="NAME", help="Only this served name.")]
+Model = Annotated[str, typer.Option(metavar="NAME", help="Only this served model name.")]
 Plan = Annotated[int, typer.Option(min=0, metavar="N", help="Only this plan of the request.", show_default="all")]
 
 app.callback()(connect)
@@ -47,34 +47,34 @@ class _Filter:
     reason: str
     model: str
 
-    def asked(self) -> pb.ListDecisionsRequest:
-        """Ends the command if a word means nothing."""
+    def to_query(self) -> pb.ListDecisionsRequest:
+        """Build the catalog request, or exit with an error if a filter cannot be parsed."""
         now_ms = round(time.time() * 1_000)
         try:
-            outcome, decline = reason_of(self.reason)
+            outcome, decline = parse_reason(self.reason)
             return pb.ListDecisionsRequest(
                 request_id=self.request_id,
-                from_ms=moment_of(self.since, now_ms),
-                until_ms=moment_of(self.until, now_ms),
+                from_ms=parse_time(self.since, now_ms),
+                until_ms=parse_time(self.until, now_ms),
                 worker=self.worker,
                 outcome=outcome,  # type: ignore[arg-type]
                 decline=decline,  # type: ignore[arg-type]
                 model=self.model,
-                page_size=_PAGE,
+                page_size=_PAGE_SIZE,
             )
         except ValueError as error:
             fail(str(error))
 
 
-async def _all(stub: Any, asked: pb.ListDecisionsRequest) -> AsyncIterator[pb.DecisionRecord]:
-    """Page by page; newest batch first."""
+async def _list_records(stub: Any, query: pb.ListDecisionsRequest) -> AsyncIterator[pb.DecisionRecord]:
+    """Yield all matching records, newest batch first, fetching one page at a time."""
     while True:
-        page = await stub.ListDecisions(asked)
+        page = await stub.ListDecisions(query)
         for record in page.records:
             yield record
         if not page.next_page_token:
             return
-        asked.page_token = page.next_page_token
+        query.page_token = page.next_page_token
 
 
 @app.command("list")
@@ -86,29 +86,29 @@ def list_decisions(
     worker: Worker = "",
     reason: Reason = "",
     model: Model = "",
-    limit: Annotated[int, typer.Option(min=1, metavar="N", help="At most so many, the newest.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, metavar="N", help="Maximum number of decisions.")] = 50,
     as_json: Json = False,
 ) -> None:
-    """Decisions, newest first: by request, time, worker, reason."""
-    asked = _Filter(request, since, until, worker, reason, model).asked()
-    asked.page_size = min(limit, _PAGE)
+    """List routing decisions, newest first."""
+    query = _Filter(request, since, until, worker, reason, model).to_query()
+    query.page_size = min(limit, _PAGE_SIZE)
 
     async def command(stub: Any) -> list[pb.DecisionRecord]:
-        found: list[pb.DecisionRecord] = []
+        records: list[pb.DecisionRecord] = []
         with bar(as_json) as progress:
             task = progress.add_task("decisions", total=limit, note="")
-            async for record in _all(stub, asked):
-                found.append(record)
+            async for record in _list_records(stub, query):
+                records.append(record)
                 progress.advance(task)
-                if len(found) == limit:
+                if len(records) == limit:
                     break
-        return sorted(found, key=lambda one: (one.decided_ms, one.request_id, one.plan_id), reverse=True)
+        return sorted(records, key=lambda record: (record.decided_ms, record.request_id, record.plan_id), reverse=True)
 
-    found = run(context.obj, command)
+    records = run(context.obj, command)
     if as_json:
-        print_json([plain(record) for record in found])
+        print_json([to_json(record) for record in records])
     else:
-        tables.decisions(found)
+        tables.print_list(records)
 
 
 @app.command()
@@ -118,20 +118,20 @@ def show(
     plan: Plan = 0,
     as_json: Json = False,
 ) -> None:
-    """Every decision of one request: attempts, and each ranked candidate with every term of its score."""
-    records = _of(context.obj, request, plan)
+    """Show a request's attempts and the predicted TTFT of every candidate."""
+    records = _request_records(context.obj, request, plan)
     if as_json:
-        print_json([plain(record) for record in records])
+        print_json([to_json(record) for record in records])
         return
     for record in records:
-        tables.decision(record)
+        tables.print_decision(record)
 
 
 @app.command("replay")
 def replay_decisions(
     context: typer.Context,
     request: Annotated[str, typer.Argument(metavar="REQUEST", help="The request's id.", show_default=False)] = "",
-    every: Annotated[bool, typer.Option("--all", help="All that match, instead of one request's.")] = False,
+    replay_all: Annotated[bool, typer.Option("--all", help="Replay all decisions that match the filters.")] = False,
     plan: Plan = 0,
     since: Since = "",
     until: Until = "",
@@ -140,56 +140,50 @@ def replay_decisions(
     model: Model = "",
     as_json: Json = False,
 ) -> None:
-    """Run the policy again on what was recorded. Exit code 1 if it does not choose and rank the same.
-
-    With --all over a time range and the filters of `list`.
-    """
+    """Score and rank recorded candidates again. Exit with status 1 if the result differs."""
     filters = _Filter("", since, until, worker, reason, model)
-    if every == bool(request):
-        raise typer.BadParameter("give a request, or --all")
-    if not every and filters != _Filter("", "", "", "", "", ""):
-        raise typer.BadParameter("the filters go with --all")
+    if replay_all == bool(request):
+        raise typer.BadParameter("pass either a request id or --all")
+    if not replay_all and filters != _Filter("", "", "", "", "", ""):
+        raise typer.BadParameter("filters require --all")
     total = 0
-    different: list[Different] = []
+    different: list[ReplayResult] = []
     skipped: Counter[str] = Counter()
 
-    def take(record: pb.DecisionRecord) -> None:
+    def replay_record(record: pb.DecisionRecord) -> None:
         nonlocal total
         try:
-            outcome = replay(record)
+            result = replay(record)
         except NotReplayableError as error:
             skipped[str(error)] += 1
             return
         total += 1
-        if not outcome.same:
-            chosen = record.attempts[0].choice
-            different.append(
-                Different(record.decided_ms, record.request_id, record.plan_id, record.router, chosen, outcome)
-            )
+        if result.differences:
+            different.append(result)
 
     async def command(stub: Any) -> None:
-        asked = filters.asked()
+        query = filters.to_query()
         with bar(as_json) as progress:
             task = progress.add_task("replaying", total=None, note="")
-            async for record in _all(stub, asked):
-                take(record)
+            async for record in _list_records(stub, query):
+                replay_record(record)
                 progress.update(task, advance=1, note=f"{len(different)} different")
 
-    if every:
+    if replay_all:
         run(context.obj, command)
     else:
-        for record in _of(context.obj, request, plan):
-            take(record)
+        for record in _request_records(context.obj, request, plan):
+            replay_record(record)
     if as_json:
-        print_json(_outcome(total, different, skipped))
+        print_json(_replay_to_json(total, different, skipped))
     else:
-        tables.replayed(total, different, skipped)
+        tables.print_replay(total, different, skipped)
     if different or (request and skipped):
         raise typer.Exit(1)
 
 
-def _of(target: Target, request: str, plan: int) -> list[pb.DecisionRecord]:
-    """Oldest first; ends the command if there is none."""
+def _request_records(target: Target, request: str, plan: int) -> list[pb.DecisionRecord]:
+    """Fetch a request's records, oldest first, or exit with an error if there are none."""
 
     async def command(stub: Any) -> list[pb.DecisionRecord]:
         return list((await stub.GetDecision(pb.GetDecisionRequest(request_id=request))).records)
@@ -200,20 +194,22 @@ def _of(target: Target, request: str, plan: int) -> list[pb.DecisionRecord]:
     return records
 
 
-def _outcome(total: int, different: list[Different], skipped: Counter[str]) -> dict[str, Any]:
+def _replay_to_json(total: int, different: list[ReplayResult], skipped: Counter[str]) -> dict[str, Any]:
     return {
         "replayed": total,
         "skipped": dict(skipped),
         "different": [
             {
-                "request_id": row.request_id,
-                "plan_id": row.plan_id,
-                "router": row.router,
-                "chosen": row.chosen,
-                "would_choose": row.outcome.order[0],
-                "order": list(row.outcome.order),
-                "differences": [{"kind": one.kind.value, "detail": one.detail} for one in row.outcome.differences],
+                "request_id": result.request_id,
+                "plan_id": result.plan_id,
+                "router": result.router,
+                "chosen": result.chosen,
+                "would_choose": result.order[0],
+                "order": list(result.order),
+                "differences": [
+                    {"kind": difference.kind.value, "detail": difference.detail} for difference in result.differences
+                ],
             }
-            for row in different
+            for result in different
         ],
     }

@@ -1,4 +1,4 @@
-"""Recorded decisions as plain values, and the words a person filters them by. Pure."""
+"""Convert between decision records and the text of `segue decisions`: filter values, enum names and JSON."""
 
 from __future__ import annotations
 
@@ -9,71 +9,80 @@ from typing import Any
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import common_pb2
 
-_UNITS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-_SPAN = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 
 
-def _words(enum: Any, prefix: str) -> dict[str, int]:
+def _enum_numbers(enum: Any, prefix: str) -> dict[str, int]:
     return {name.removeprefix(prefix).lower().replace("_", "-"): number for name, number in enum.items()}
 
 
-OUTCOMES = {word: n for word, n in _words(pb.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if n}
-DECLINES = {word: n for word, n in _words(common_pb2.DeclineReason, "DECLINE_REASON_").items() if n}
-_OUTCOME_WORDS = {number: word for word, number in OUTCOMES.items()}
-_DECLINE_WORDS = {number: word for word, number in DECLINES.items()}
-_TIER_WORDS = {number: word for word, number in _words(common_pb2.Tier, "TIER_").items()}
+OUTCOMES = {name: number for name, number in _enum_numbers(pb.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if number}
+DECLINES = {
+    name: number for name, number in _enum_numbers(common_pb2.DeclineReason, "DECLINE_REASON_").items() if number
+}
+_OUTCOME_NAMES = {number: name for name, number in OUTCOMES.items()}
+_DECLINE_NAMES = {number: name for name, number in DECLINES.items()}
+_TIER_NAMES = {number: name for name, number in _enum_numbers(common_pb2.Tier, "TIER_").items()}
 
 
-def outcome_word(attempt: pb.DecisionAttempt) -> str:
-    """completed, timed-out, declined …"""
-    return _OUTCOME_WORDS.get(attempt.outcome, "unknown")
+def outcome_name(attempt: pb.DecisionAttempt) -> str:
+    """Return how an attempt ended, such as `completed` or `timed-out`."""
+    return _OUTCOME_NAMES.get(attempt.outcome, "unknown")
 
 
-def decline_word(attempt: pb.DecisionAttempt) -> str:
-    """queue-full …; empty if the worker did not decline."""
-    return _DECLINE_WORDS.get(attempt.decline, "unknown") if attempt.decline else ""
+def decline_name(attempt: pb.DecisionAttempt) -> str:
+    """Return why the worker declined, such as `queue-full`, or an empty string if it did not."""
+    return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
 
 
-def tier_word(candidate: common_pb2.Candidate) -> str:
-    """gpu, ram, …; none = recompute."""
-    return _TIER_WORDS.get(candidate.tier, "unknown")
+def tier_name(candidate: common_pb2.Candidate) -> str:
+    """Return the tier of a candidate's cached prefix; `none` means a full prefill."""
+    return _TIER_NAMES.get(candidate.tier, "unknown")
 
 
-def reason_of(word: str) -> tuple[int, int]:
-    """(outcome, decline reason), one of them 0. Raises ValueError, which lists the words."""
-    wanted = word.lower().replace("_", "-")
-    if not wanted:
+def parse_reason(name: str) -> tuple[int, int]:
+    """Parse `--reason` into the enum numbers (outcome, decline reason), where 0 matches anything.
+
+    Raises:
+        ValueError: If the name is in neither enum.
+    """
+    normalized = name.lower().replace("_", "-")
+    if not normalized:
         return 0, 0
-    if wanted in OUTCOMES:
-        return OUTCOMES[wanted], 0
-    if wanted in DECLINES:
-        return 0, DECLINES[wanted]
-    raise ValueError(f"{word!r} is no reason: give one of {', '.join([*OUTCOMES, *DECLINES])}")
+    if normalized in OUTCOMES:
+        return OUTCOMES[normalized], 0
+    if normalized in DECLINES:
+        return 0, DECLINES[normalized]
+    raise ValueError(f"{name!r} is not a known reason: use one of {', '.join([*OUTCOMES, *DECLINES])}")
 
 
-def moment_of(text: str, now_ms: int) -> int:
-    """Unix ms of `15m` (ago; s, m, h, d) or of an ISO 8601 time (local, unless it says otherwise); 0 of nothing.
+def parse_time(text: str, now_ms: int) -> int:
+    """Parse an age such as `15m`, or an ISO 8601 time (local by default), into Unix ms. Empty text gives 0.
 
-    Raises ValueError.
+    Raises:
+        ValueError: If the text has neither form.
     """
     if not text:
         return 0
-    span = _SPAN.fullmatch(text)
-    if span:
-        return max(1, now_ms - round(float(span[1]) * _UNITS[span[2]] * 1_000))
+    duration = _DURATION.fullmatch(text)
+    if duration:
+        return max(1, now_ms - round(float(duration[1]) * _UNIT_SECONDS[duration[2]] * 1_000))
     try:
         return round(dt.datetime.fromisoformat(text).timestamp() * 1_000)
     except ValueError:
-        raise ValueError(f"{text!r} is no time: give a span such as 90s, 15m, 2h, 3d, or an ISO 8601 time") from None
+        raise ValueError(
+            f"{text!r} is not a time: use an age such as 90s, 15m, 2h or 3d, or an ISO 8601 time"
+        ) from None
 
 
-def time_text(unix_ms: int) -> str:
-    """Local time to the millisecond."""
+def format_time(unix_ms: int) -> str:
+    """Format a timestamp as local time with milliseconds."""
     return dt.datetime.fromtimestamp(unix_ms / 1_000).isoformat(" ", "milliseconds")
 
 
-def plain(record: pb.DecisionRecord) -> dict[str, Any]:
-    """Everything in it. Times in ms; a term as recorded in full precision where it was."""
+def to_json(record: pb.DecisionRecord) -> dict[str, Any]:
+    """Return a record as JSON-compatible values, with score terms in full precision."""
     return {
         "request_id": record.request_id,
         "plan_id": record.plan_id,
@@ -86,24 +95,24 @@ def plain(record: pb.DecisionRecord) -> dict[str, Any]:
         "resumed_at": record.resumed_at,
         "facts_revision": record.facts_revision,
         "avoid": list(record.avoid),
-        "drawn_by": record.drawn_by,
-        "seat": record.seat,
-        "band_ms": record.band_ms,
-        "draw_tokens": record.draw_tokens,
+        "tiebreak_key": record.drawn_by,
+        "tiebreak_offset": record.seat,
+        "tiebreak_window_ms": record.band_ms,
+        "tiebreak_min_cached_tokens": record.draw_tokens,
         "held_ms": record.held_ms,
-        "attempts": [_attempt(attempt) for attempt in record.attempts],
-        "ranked": [_candidate(record, place) for place in range(len(record.ranked))],
-        "pruned": {one.reason: one.count for one in record.pruned},
+        "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],
+        "ranked": [_candidate_to_json(record, index) for index in range(len(record.ranked))],
+        "pruned": {pruned.reason: pruned.count for pruned in record.pruned},
     }
 
 
-def _attempt(attempt: pb.DecisionAttempt) -> dict[str, Any]:
+def _attempt_to_json(attempt: pb.DecisionAttempt) -> dict[str, Any]:
     usage, timings = attempt.usage, attempt.timings
     return {
         "attempt": attempt.attempt,
         "choice": attempt.choice,
-        "outcome": outcome_word(attempt),
-        "decline": decline_word(attempt),
+        "outcome": outcome_name(attempt),
+        "decline": decline_name(attempt),
         "detail": attempt.detail,
         "predicted_ttft_ms": attempt.predicted_ttft_ms,
         "measured_ttft_ms": attempt.measured_ttft_ms if attempt.HasField("measured_ttft_ms") else None,
@@ -118,11 +127,11 @@ def _attempt(attempt: pb.DecisionAttempt) -> dict[str, Any]:
     }
 
 
-def _candidate(record: pb.DecisionRecord, place: int) -> dict[str, Any]:
-    candidate = record.ranked[place]
+def _candidate_to_json(record: pb.DecisionRecord, index: int) -> dict[str, Any]:
+    candidate = record.ranked[index]
     row = {field.name: getattr(candidate, field.name) for field in candidate.DESCRIPTOR.fields}
-    row["tier"] = tier_word(candidate)
-    if place < len(record.terms):
-        terms = record.terms[place]
+    row["tier"] = tier_name(candidate)
+    if index < len(record.terms):
+        terms = record.terms[index]
         row |= {field.name: getattr(terms, field.name) for field in terms.DESCRIPTOR.fields}
     return row

@@ -1,126 +1,119 @@
-"""Runs the policy again on a recorded snapshot. Pure.
+"""Replay a stored routing decision to see whether the current code would decide the same.
 
-The snapshot is every ranked candidate with the terms its score was made of. Each is scored anew with today's formula
-and the lot ranked with today's policy, from an order that has nothing of the recorded one; then choice, order and
-scores must be those recorded. Candidates cut off behind the 64th cannot change the order of those that stayed: the
-band of near ties only grows with a slower best, and within it the order is each worker's own.
+A record holds the score terms of every ranked candidate. Replay applies the current TTFT formula and ranking to them.
+Filtering, shortlisting and calibration are not replayed, because the state of the whole fleet is not recorded.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from cli.decisions.records import tier_word
+from cli.decisions.records import tier_name
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import Candidate, RankedCandidate
-from libs.controller.routing.knobs import ROUTING_KNOBS
-from libs.controller.routing.pick import rank, ttft_ms
+from libs.contracts.segue.v1 import common_pb2
+from libs.controller.protocol import Candidate
+from libs.controller.routing.pick import rank
 from libs.controller.routing.plan import TieBreak
+from libs.controller.routing.score import predict_ttft_ms
 from libs.controller.wire.convert import from_proto
-
-_SAME = 1e-9  # relative difference of scores that float arithmetic in another order may make
 
 
 class NotReplayableError(ValueError):
-    """The record lacks what the policy needs."""
+    """A record lacks data that replay needs."""
 
 
-class Kind(Enum):
-    """What differs, gravest first."""
+class DifferenceKind(Enum):
+    """How a replay differs from the record, most serious first."""
 
-    CHOICE = "choice"  # another candidate comes first
-    ORDER = "order"  # the same first, but others would be tried next
-    SCORE = "score"  # the same order, from other scores
+    CHOICE = "choice"  # Another candidate comes first.
+    ORDER = "order"  # The fallbacks are in another order.
+    SCORE = "score"  # The formula gives another TTFT for the same terms.
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """`detail`: what was recorded and what comes out now, in words."""
+    """One difference, described for a person."""
 
-    kind: Kind
+    kind: DifferenceKind
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
-class Replayed:
-    """`order`: today's ranking as places in the record's `ranked`; `scores`: today's ttft, ms, by those places."""
+class ReplayResult:
+    """The outcome of one replay. `chosen` (then) and `order` (now) are indices into the record's `ranked`.
 
-    order: tuple[int, ...]
-    scores: tuple[float, ...]
-    differences: tuple[Difference, ...]
+    It copies fields from the record, because a reference would keep the record's whole response page in memory.
+    """
 
-    @property
-    def same(self) -> bool:
-        """Whether nothing differs."""
-        return not self.differences
-
-
-@dataclass(frozen=True, slots=True)
-class Different:
-    """What is reported of a decision that came out otherwise: the record itself would keep its whole page alive."""
-
-    decided_ms: int
     request_id: str
     plan_id: int
     router: str
+    decided_ms: int
     chosen: int
-    outcome: Replayed
+    order: tuple[int, ...]
+    differences: tuple[Difference, ...]
 
 
-def replay(record: pb.DecisionRecord) -> Replayed:
-    """Raises NotReplayableError."""
-    options = _snapshot(record)
-    places = {id(option): place for place, option in enumerate(options)}
-    # Neither the recorded order nor its reverse: what the policy does not decide must not look decided.
-    shuffled = sorted(options, key=lambda option: (option.candidate.cached_tokens, -option.candidate.epoch))
-    draw = TieBreak(record.drawn_by, record.seat, record.band_ms, record.draw_tokens)
-    ranked = rank(record.request_id, shuffled, tuple(record.avoid), ROUTING_KNOBS, draw)
-    order = tuple(places[id(option)] for option in ranked)
-    scores = tuple(option.candidate.ttft_ms for option in options)
-    return Replayed(order, scores, tuple(_differences(record, order, scores)))
+def replay(record: pb.DecisionRecord) -> ReplayResult:
+    """Score and rank a record's candidates again.
 
-
-def _snapshot(record: pb.DecisionRecord) -> list[RankedCandidate]:
+    Raises:
+        NotReplayableError: If the record has no candidates, attempts or full-precision terms.
+    """
     if not record.ranked or not record.attempts:
-        raise NotReplayableError("nothing was ranked, or nothing chosen")
+        raise NotReplayableError("the record has no candidates or no attempts")
     if len(record.terms) != len(record.ranked):
-        raise NotReplayableError("its terms were not recorded in full precision: an older router's")
-    options = []
-    for shown, terms in zip(record.ranked, record.terms, strict=True):
-        candidate = replace(
-            from_proto(Candidate, shown),
-            queue_ms=terms.queue_ms,
-            load_ms=terms.load_ms,
-            restore_ms=terms.restore_ms,
-            prefill_ms_per_token=terms.prefill_ms_per_token,
-            first_token_ms=terms.first_token_ms,
-        )
-        scored = replace(candidate, ttft_ms=ttft_ms(candidate))
-        options.append(RankedCandidate(scored, (), terms.uncorrected_queue_ms))
-    return options
+        raise NotReplayableError("the score terms were not recorded in full precision")
+    candidates = [_rescore(message, terms) for message, terms in zip(record.ranked, record.terms, strict=True)]
+    tiebreak = TieBreak(
+        key=record.drawn_by, offset=record.seat, window_ms=record.band_ms, min_cached_tokens=record.draw_tokens
+    )
+    # The input is reversed so that a ranking which merely kept its input order would not pass.
+    ranked = rank(record.request_id, candidates[::-1], tuple(record.avoid), tiebreak)
+    order = tuple(candidates.index(candidate) for candidate in ranked)
+    differences = tuple(_differences(record, candidates, order))
+    return ReplayResult(
+        record.request_id,
+        record.plan_id,
+        record.router,
+        record.decided_ms,
+        record.attempts[0].choice,
+        order,
+        differences,
+    )
 
 
-def _differences(record: pb.DecisionRecord, order: tuple[int, ...], scores: tuple[float, ...]) -> list[Difference]:
-    found: list[Difference] = []
+def _rescore(message: common_pb2.Candidate, terms: pb.ScoreTerms) -> Candidate:
+    ttft_ms = predict_ttft_ms(
+        terms.queue_ms,
+        terms.load_ms,
+        terms.restore_ms,
+        message.compute_tokens,
+        terms.prefill_ms_per_token,
+        terms.first_token_ms,
+    )
+    return replace(from_proto(Candidate, message), ttft_ms=ttft_ms)
+
+
+def _differences(
+    record: pb.DecisionRecord, rescored: Sequence[Candidate], order: Sequence[int]
+) -> Iterator[Difference]:
+    def describe(index: int) -> str:
+        then_ms, now_ms = record.terms[index].ttft_ms, rescored[index].ttft_ms
+        score = f"{then_ms:.3f} ms" if then_ms == now_ms else f"{then_ms:.3f} ms then, {now_ms:.3f} ms now"
+        return f"{rescored[index].worker} (tier {tier_name(record.ranked[index])}, {score})"
+
     chosen = record.attempts[0].choice
-
-    def name(place: int) -> str:
-        candidate = record.ranked[place]
-        was, now = record.terms[place].ttft_ms, scores[place]
-        change = f"{was:.3f} ms" if was == now else f"{was:.3f} ms then, {now:.3f} ms now"
-        return f"{candidate.worker} by {tier_word(candidate)} ({change})"
-
+    moved = next((place for place, index in enumerate(order) if index != place), None)
     if order[0] != chosen:
-        found.append(Difference(Kind.CHOICE, f"chose {name(chosen)}, would choose {name(order[0])}"))
-    else:
-        first = next((i for i, place in enumerate(order) if place != i), None)
-        if first is not None:
-            detail = f"at place {first + 1} stood {name(first)}, would stand {name(order[first])}"
-            found.append(Difference(Kind.ORDER, detail))
-    for place, now in enumerate(scores):
-        was = record.terms[place].ttft_ms
-        if abs(was - now) > _SAME * max(abs(was), abs(now)):
-            found.append(Difference(Kind.SCORE, f"{name(place)}"))
+        yield Difference(DifferenceKind.CHOICE, f"chose {describe(chosen)}, would choose {describe(order[0])}")
+    elif moved is not None:
+        detail = f"rank {moved + 1} was {describe(moved)}, would be {describe(order[moved])}"
+        yield Difference(DifferenceKind.ORDER, detail)
+    for index, candidate in enumerate(rescored):
+        if not math.isclose(candidate.ttft_ms, record.terms[index].ttft_ms):
+            yield Difference(DifferenceKind.SCORE, describe(index))
             break
-    return found

@@ -1,4 +1,4 @@
-"""Tables of `segue decisions`."""
+"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut. `--json` has more."""
 
 from __future__ import annotations
 
@@ -7,125 +7,120 @@ from collections.abc import Iterable, Mapping, Sequence
 from rich.console import Console
 from rich.table import Table
 
-from cli.decisions.records import decline_word, outcome_word, tier_word, time_text
-from cli.decisions.replay import Different
+from cli.decisions.records import decline_name, format_time, outcome_name, tier_name
+from cli.decisions.replay import ReplayResult
+from cli.output import tier_label
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 
 
-def decisions(records: Iterable[pb.DecisionRecord]) -> None:
-    """One row each."""
-    table = Table("decided", "request", "plan", "model", "worker", "tier", "attempts", box=None, header_style="bold")
-    for name in ("cached", "of", "ranked", "predicted", "measured"):
-        table.add_column(name, justify="right")
+def print_list(records: Iterable[pb.DecisionRecord]) -> None:
+    """Print a two-line row per decision, describing its last attempt."""
+    table = _table(["request\n  decided", "worker\noutcome"], ["tier\ncached/input", "TTFT ms\npredicted"])
     for record in records:
-        last = record.attempts[-1]
-        chosen = record.ranked[last.choice]
+        attempt = record.attempts[-1]
+        chosen = record.ranked[attempt.choice]
         table.add_row(
-            time_text(record.decided_ms),
-            record.request_id,
-            str(record.plan_id),
-            record.model,
-            chosen.worker,
-            tier_word(chosen),
-            ", ".join(_ended(attempt) for attempt in record.attempts),
-            str(chosen.cached_tokens),
-            str(record.prompt_tokens + record.resumed_at),
-            str(len(record.ranked)),
-            _ms(last.predicted_ttft_ms),
-            _ms(last.measured_ttft_ms) if last.HasField("measured_ttft_ms") else "-",
+            f"{record.request_id}\n  {format_time(record.decided_ms)}",
+            f"{chosen.worker}\n{', '.join(map(_outcome, record.attempts))}",
+            f"{tier_label(tier_name(chosen))}\n{chosen.cached_tokens}/{record.prompt_tokens + record.resumed_at}",
+            f"{_measured_ttft(attempt)}\n{attempt.predicted_ttft_ms:.1f}",
         )
-    Console(soft_wrap=True).print(table)
+    # An id on one line can be copied into `segue decisions show`, unless a client chose a very long one.
+    table.columns[0].no_wrap = all(len(str(cell).splitlines()[0]) <= 41 for cell in table.columns[0].cells)
+    _console().print(table)
 
 
-def decision(record: pb.DecisionRecord) -> None:
-    """All of one: attempts, every ranked candidate with every term, what was pruned."""
-    out = Console(soft_wrap=True)
-    head = Table(box=None, show_header=False)
-    resumed = f", {record.resumed_at} generated tokens delivered before" if record.resumed_at else ""
-    head.add_row("request", f"{record.request_id}, plan {record.plan_id}")
-    head.add_row("decided", f"{time_text(record.decided_ms)} by router {record.router}")
-    head.add_row("model", f"{record.model} ({record.fingerprint[:16]})")
-    head.add_row("prompt", f"{record.prompt_tokens} tokens{resumed}")
-    head.add_row("facts", f"etcd's revision {record.facts_revision}" if record.facts_revision else "from memory")
+def print_decision(record: pb.DecisionRecord) -> None:
+    """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates."""
+    console = _console()
+    console.print(_summary(record))
+    console.print("\nAttempts (measured, ms)", _attempts(record))
+    console.print("\nCandidates, best first (predicted, ms; → marks an attempt)", _candidates(record))
+    console.print("TTFT = max(queue, load) + restore + prefill + first\n")
+
+
+def print_replay(replayed: int, different: Sequence[ReplayResult], skipped: Mapping[str, int]) -> None:
+    """Print each difference, then the totals."""
+    console = _console()
+    for result in different:
+        console.print(f"{format_time(result.decided_ms)}  {result.request_id}, plan {result.plan_id}")
+        for difference in result.differences:
+            console.print(f"  {difference.kind.value}: {difference.detail}")
+    console.print(f"{replayed} replayed, {len(different)} different")
+    for reason, count in sorted(skipped.items()):
+        console.print(f"{count} skipped: {reason}")
+
+
+def _summary(record: pb.DecisionRecord) -> Table:
+    table = _table(["", ""], [])
+    table.show_header = False
+    resumed = f", resumed after {record.resumed_at} generated tokens" if record.resumed_at else ""
+    table.add_row("request", f"{record.request_id}, plan {record.plan_id}")
+    table.add_row("decided", f"{format_time(record.decided_ms)} by router {record.router}")
+    table.add_row("model", f"{record.model} ({record.fingerprint[:16]})")
+    table.add_row("prompt", f"{record.prompt_tokens} tokens{resumed}")
+    table.add_row("catalog", f"revision {record.facts_revision}" if record.facts_revision else "cached entries only")
     if record.held_ms:
-        head.add_row("held", f"{_ms(record.held_ms)} ms, while others computed a prefix of it")
+        table.add_row("held", f"{record.held_ms:.1f} ms, while other workers prefilled a shared prefix")
     if record.avoid:
-        head.add_row("avoided", ", ".join(record.avoid))
+        table.add_row("avoided", ", ".join(record.avoid))
     if record.pruned:
-        head.add_row("pruned", ", ".join(f"{one.count} {one.reason}" for one in record.pruned))
-    out.print(head)
-    out.print(_attempts(record))
-    out.print(_ranked(record))
+        table.add_row("pruned", ", ".join(f"{pruned.count} {pruned.reason}" for pruned in record.pruned))
+    for attempt in record.attempts:
+        detail = f": {attempt.detail}" if attempt.detail else ""
+        table.add_row(f"attempt {attempt.attempt}", _outcome(attempt) + detail)
+    return table
 
 
 def _attempts(record: pb.DecisionRecord) -> Table:
-    table = Table("attempt", "worker", "ended", box=None, header_style="bold")
-    for name in ("predicted", "measured", "queue", "restore", "prefill", "first token", "cached", "generated"):
-        table.add_column(name, justify="right")
-    table.add_column("detail")
+    table = _table(["#", "worker"], ["cached", "generated", "queue", "restore", "prefill", "first", "TTFT"])
     for attempt in record.attempts:
-        timings, usage = attempt.timings, attempt.usage
+        timings = attempt.timings
+        phases_ms = (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms)
         table.add_row(
             str(attempt.attempt),
             record.ranked[attempt.choice].worker,
-            _ended(attempt),
-            _ms(attempt.predicted_ttft_ms),
-            _ms(attempt.measured_ttft_ms) if attempt.HasField("measured_ttft_ms") else "-",
-            *(_ms(one) for one in (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms)),
-            str(usage.cached_tokens),
-            str(usage.generated_tokens),
-            attempt.detail,
+            str(attempt.usage.cached_tokens),
+            str(attempt.usage.generated_tokens),
+            *(f"{value:.1f}" for value in phases_ms),
+            _measured_ttft(attempt),
         )
     return table
 
 
-def _ranked(record: pb.DecisionRecord) -> Table:
-    """Times in ms."""
-    table = Table("", "worker", "tier", box=None, header_style="bold")
-    names = ("cached", "bytes", "TTFT", "queue", "load", "restore", "compute", "per token", "first", "corrected")
-    for name in (*names, "pages", "free", "evictable"):
-        table.add_column(name, justify="right")
-    chosen = {attempt.choice: attempt.attempt for attempt in record.attempts}
-    for place, candidate in enumerate(record.ranked):
+def _candidates(record: pb.DecisionRecord) -> Table:
+    table = _table(["", "worker"], ["tier", "cached", "queue", "load", "restore", "prefill", "first", "TTFT"])
+    attempts = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
+    for index, candidate in enumerate(record.ranked):
+        prefill_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
+        terms_ms = (candidate.queue_ms, candidate.load_ms, candidate.restore_ms, prefill_ms, candidate.first_token_ms)
         table.add_row(
-            f"→ {chosen[place]}" if place in chosen else "",
+            attempts.get(index, ""),
             candidate.worker,
-            tier_word(candidate),
+            tier_label(tier_name(candidate)),
             str(candidate.cached_tokens),
-            str(candidate.cached_bytes),
-            _ms(candidate.ttft_ms),
-            _ms(candidate.queue_ms),
-            _ms(candidate.load_ms),
-            _ms(candidate.restore_ms),
-            str(candidate.compute_tokens),
-            f"{candidate.prefill_ms_per_token:.4f}",
-            _ms(candidate.first_token_ms),
-            f"{candidate.correction:.3f}",
-            str(candidate.needed_pages),
-            str(candidate.free_pages),
-            str(candidate.evictable_pages),
+            *(f"{value:.1f}" for value in (*terms_ms, candidate.ttft_ms)),
         )
     return table
 
 
-def replayed(total: int, different: Sequence[Different], skipped: Mapping[str, int]) -> None:
-    """Each difference, then the count."""
-    if different:
-        table = Table("decided", "request", "plan", "differs", "how", box=None, header_style="bold")
-        for row in different:
-            for one in row.outcome.differences:
-                table.add_row(time_text(row.decided_ms), row.request_id, str(row.plan_id), one.kind.value, one.detail)
-        Console(soft_wrap=True).print(table)
-    words = f"{total} replayed, {len(different)} different"
-    for why, count in sorted(skipped.items()):
-        words += f"; {count} cannot be: {why}"
-    Console(soft_wrap=True, highlight=False).print(words)
+def _table(text_columns: Sequence[str], value_columns: Sequence[str]) -> Table:
+    table = Table(box=None, header_style="bold", pad_edge=False, collapse_padding=True)
+    for heading in text_columns:
+        table.add_column(heading, overflow="fold")
+    for heading in value_columns:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
 
 
-def _ended(attempt: pb.DecisionAttempt) -> str:
-    decline = decline_word(attempt)
-    return f"{outcome_word(attempt)} ({decline})" if decline else outcome_word(attempt)
+def _console() -> Console:
+    # Request ids and error details come from outside and must not be read as markup.
+    return Console(markup=False, highlight=False)
 
 
-def _ms(value: float) -> str:
-    return f"{value:.1f}"
+def _outcome(attempt: pb.DecisionAttempt) -> str:
+    return f"{outcome_name(attempt)} ({decline_name(attempt)})" if attempt.decline else outcome_name(attempt)
+
+
+def _measured_ttft(attempt: pb.DecisionAttempt) -> str:
+    return f"{attempt.measured_ttft_ms:.1f}" if attempt.HasField("measured_ttft_ms") else "-"

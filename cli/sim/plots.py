@@ -8,52 +8,16 @@ from typing import Any
 
 from libs.simulation.fuzz.runner import SeedResult
 from libs.simulation.nodes.environment import Span
-from libs.simulation.traces.recorded import read, scaled
-from libs.simulation.traces.replay import Setting, loaded, run
-from libs.simulation.traces.suite import Wanted, calibrating
 from libs.simulation.world import World
 
 _BINS = 60
 _PREFILL, _DECODE, _FAULT = "tab:orange", "tab:blue", "tab:red"
 
 
-def draw(wanted: Wanted, path: Path) -> None:
-    """The first tier set, the last load up to 0.85 and the first error of what is wanted, one seed, as a PNG."""
-    tiers, error = wanted.tiers[0], wanted.errors[0]
-    rho = max((one for one in wanted.rhos if one <= 0.85), default=wanted.rhos[0])
-    rows = read(wanted.trace, wanted.limit)
-    rows = scaled(rows, loaded(rows, rho, tiers, wanted.workers))
-    count = len(wanted.policies)
-    figure, axes = _figure([1.5] + [1.0] * count)
-    skip = calibrating(error, len(rows))
-    begin, end = rows[skip].at_ms, rows[-1].at_ms
-    width = max(1.0, (end - begin) / _BINS)
-    left_s = (begin - rows[0].at_ms) / 1_000
-    extent = (left_s, left_s + (_BINS + 1) * width / 1_000, wanted.workers, 0)
-    for name, axis in zip(wanted.policies, axes[1:], strict=True):
-        # Cut by time, not by request: a worker still busy with calibration requests must not look idle.
-        found = run(rows, Setting(name, tiers, error, 0, wanted.workers))
-        _shares(axes[0], found.ttft_ms[skip:], name)
-        work = [[0.0] * (_BINS + 1) for _ in range(wanted.workers)]
-        for when, worker, begun in found.timeline:
-            if when >= begin:
-                work[worker][min(_BINS, int((when - begin) / width))] += begun / width
-        axis.imshow(work, aspect="auto", interpolation="nearest", vmin=0.0, vmax=2.0, cmap="viridis", extent=extent)
-        axis.set_ylabel(name, fontsize=8)
-        axis.set_yticks([])
-    figure.colorbar(axes[-1].images[0], ax=axes[1:], extend="max", aspect=10 * count, label="work begun, ms per ms")
-    axes[0].set_xscale("log")
-    axes[0].legend(fontsize=8)
-    note = f", after {skip} requests of calibration" if skip else ""
-    axes[0].set_title(f"{wanted.trace.name}: {tiers.value}, load {rho}, {error.value} error{note}", fontsize=9)
-    axes[-1].set_xlabel("s since the first arrival; each row a worker; the last column holds all that began later")
-    _save(figure, path)
-
-
 def draw_run(world: World, path: Path) -> None:
     """Plot one run: its TTFT distribution, and a timeline of each worker's batch slots with the faults marked."""
     figure, axes = _figure([1.5] + [0.5 + 0.25 * node.spec.lanes for node in world.cluster.workers.values()])
-    _shares(axes[0], world.cluster.ingress.ttfts_ms(), "")
+    _draw_distribution(axes[0], world.cluster.ingress.ttfts_ms())
     axes[0].set_title(f"{world.schedule.name}: orange prefill, blue decode, red a fault", fontsize=9)
     window = _active_range(world)
     for name, axis in zip(world.cluster.workers, axes[1:], strict=True):
@@ -88,7 +52,7 @@ def draw_run(world: World, path: Path) -> None:
 def draw_fuzz(runs: Sequence[SeedResult], path: Path) -> None:
     """Plot a fuzzing run: the TTFT distribution, and histograms of events and faults per schedule."""
     figure, axes = _figure([1.5, 1.0, 1.0])
-    _shares(axes[0], [ttft for result in runs for ttft in result.ttft_ms], "")
+    _draw_distribution(axes[0], [ttft for result in runs for ttft in result.ttft_ms])
     axes[0].set_xscale("log")
     axes[0].set_title(f"{len(runs)} schedules", fontsize=9)
     for axis, values, label in (
@@ -139,11 +103,11 @@ def _figure(heights: Sequence[float]) -> tuple[Any, Any]:
     return figure, axes
 
 
-def _shares(axis: Any, ttft_ms: Iterable[float], label: str) -> None:
+def _draw_distribution(axis: Any, ttft_ms: Iterable[float]) -> None:
     """Draw the cumulative distribution of the times to first token."""
     ordered = sorted(ttft_ms)
     shares = [place / len(ordered) for place in range(len(ordered) + 1)] if ordered else []
-    axis.step([*ordered[:1], *ordered], shares, where="post", label=label)
+    axis.step([*ordered[:1], *ordered], shares, where="post")
     axis.set_ylim(0.0, 1.02)
     axis.set_xlabel("time to first token, ms")
     axis.set_ylabel("share of requests")

@@ -1,182 +1,141 @@
-"""`segue sim trace`: a recorded trace against simulated workers with declared costs, under named routing policies."""
+"""`segue sim trace`: compare routing policies on a recorded trace and simulated workers."""
 
 from __future__ import annotations
 
-import json
-import sys
-from dataclasses import replace
-from enum import StrEnum
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from pydantic import JsonValue
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from cli.sim import outputs, plots
-from libs.simulation.traces import suite
-from libs.simulation.traces.costs import Error, TierSet
-from libs.simulation.traces.order import ORDERS, order_only
-from libs.simulation.traces.recorded import SHIPPED, TraceError, read
-from libs.simulation.traces.replay import POLICIES, Figures
-
-console = Console(stderr=True)
-
-
-class _PolicyName(StrEnum):
-    ALL = "all"
-    SEGUE = "segue"
-    ROUND_ROBIN = "round-robin"
-    LEAST_LOADED = "least-loaded"
-    LONGEST_PREFIX = "longest-prefix"
-    CACHE_AWARE = "cache-aware"
-    WEIGHTED = "weighted"
+from cli.output import bar, print_json
+from cli.sim import outputs
+from libs.simulation.traces.comparison import Cell, Grid, compare
+from libs.simulation.traces.costs import ReportError, TierSet
+from libs.simulation.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
+from libs.simulation.traces.replay import PolicyName, Summary
+from libs.simulation.traces.trace_file import BUNDLED_TRACES, TraceError, read_trace
 
 
 def trace(
     file: Annotated[
-        str,
-        typer.Argument(metavar="FILE", help="JSON lines: timestamp, input_length, output_length, hash_ids."),
+        str, typer.Argument(metavar="FILE", help="JSON lines: timestamp, input_length, output_length, hash_ids.")
     ],
-    workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Simulated workers.")] = 8,
-    policy: Annotated[list[_PolicyName] | None, typer.Option(help="May be repeated.", show_default="all")] = None,
-    tiers: Annotated[
-        list[TierSet] | None,
-        typer.Option(help="Where workers restore from; may be repeated.", show_default="all three"),
+    workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Number of simulated workers.")] = 8,
+    policy: Annotated[
+        list[PolicyName] | None, typer.Option(help="Routing policy; repeatable.", show_default="all")
     ] = None,
-    rho: Annotated[
+    tiers: Annotated[
+        list[TierSet] | None, typer.Option(help="Tiers that workers restore from; repeatable.", show_default="all")
+    ] = None,
+    load: Annotated[
         list[float] | None,
         typer.Option(
             min=0.01,
             max=4.0,
-            metavar="RHO",
-            help="Load, as round robin's work; may be repeated.",
+            metavar="SHARE",
+            help="Share of capacity that round robin would use; repeatable.",
             show_default="0.3, 0.6, 0.85, 1.1",
         ),
     ] = None,
     error: Annotated[
-        list[Error] | None,
-        typer.Option(
-            help="How costs that a policy hears are off; may be repeated.", show_default="redrawn, persistent"
-        ),
+        list[ReportError] | None,
+        typer.Option(help="Error in the costs that workers report; repeatable.", show_default="redrawn, persistent"),
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, max=99, metavar="N", help="Medians are of so many seeds.")] = 3,
+    seeds: Annotated[int, typer.Option(min=1, max=99, metavar="N", help="Report the median of N runs.")] = 3,
     limit: Annotated[
-        int | None, typer.Option(min=1, metavar="N", help="Only the trace's first requests.", show_default="all")
+        int | None, typer.Option(min=1, metavar="N", help="Replay only the first N requests.", show_default="all")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON document on standard output, no table.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")] = False,
     plot: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE.png",
             callback=outputs.picture,
-            help="Draw TTFT distributions and work per worker over time of one cell.",
+            help="Plot TTFT distributions and each worker's work over time.",
         ),
     ] = None,
 ) -> None:
-    """Replay a recorded trace under each policy: time to first token, hits by tier, balance."""
-    chosen = POLICIES if not policy or _PolicyName.ALL in policy else tuple(dict.fromkeys(one.value for one in policy))
-    default = suite.Wanted(_found(file))
-    wanted = replace(
-        default,
+    """Replay a recorded trace under each routing policy and report TTFT, cache hits and load balance."""
+    grid = Grid(
         workers=workers,
-        policies=chosen,
-        tiers=tuple(dict.fromkeys(tiers or default.tiers)),
-        rhos=tuple(dict.fromkeys(rho or default.rhos)),
-        errors=tuple(dict.fromkeys(error or default.errors)),
+        policies=tuple(dict.fromkeys(policy or Grid.policies)),
+        tiers=tuple(dict.fromkeys(tiers or Grid.tiers)),
+        loads=tuple(dict.fromkeys(load or Grid.loads)),
+        errors=tuple(dict.fromkeys(error or Grid.errors)),
         seeds=seeds,
-        limit=limit,
     )
+    path = _resolve(file)
     try:
-        document = _document(wanted, as_json)
-        if plot is not None:
-            plots.draw(wanted, plot)
+        requests = read_trace(path, limit)
     except (TraceError, OSError) as failure:
-        console.print(str(failure), style="red", markup=False, highlight=False)
+        Console(stderr=True).print(str(failure), style="red", markup=False, highlight=False)
         raise typer.Exit(2) from failure
+    with bar(as_json) as progress:
+        task = progress.add_task("replays", total=None, note="")
+        cells = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
+    hit_rates = {name: untimed_hit_rate(requests, name, workers) for name in UNTIMED_POLICIES}
     if as_json:
-        sys.stdout.write(json.dumps(document, indent=2) + "\n")
+        print_json(_to_json(path.name, cells, hit_rates))
     else:
-        _show(document)
+        _print_tables(cells, hit_rates)
+    if plot is not None:
+        from cli.sim.trace_plot import plot_trace  # Importing matplotlib is slow.
+
+        plot_trace(path.name, requests, grid).savefig(plot, dpi=110)
 
 
-def _found(file: str) -> Path:
-    """A shipped trace may be named by its file name alone."""
-    path = Path(file)
-    return SHIPPED / file if file == path.name and not path.exists() and (SHIPPED / file).exists() else path
+def _resolve(file: str) -> Path:
+    """Return the path of a trace. A bare file name may refer to a bundled trace."""
+    path, bundled = Path(file), BUNDLED_TRACES / file
+    return bundled if file == path.name and not path.exists() and bundled.exists() else path
 
 
-def _document(wanted: suite.Wanted, silent: bool) -> dict[str, JsonValue]:
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    disable = silent or not console.is_terminal
-    with Progress(*columns, console=console, transient=True, disable=disable) as progress:
-        task = progress.add_task("replays", total=None)
-        cells = suite.compare(wanted, lambda done, total: progress.update(task, completed=done, total=total))
-    return {"trace": wanted.trace.name, "cells": plain(cells), "order_only": ordered(wanted)}
-
-
-def plain(cells: list[suite.Cell]) -> list[JsonValue]:
-    """The cells as JSON: times in ms, hits as shares of the prompt tokens."""
-    return [
-        {
-            "tiers": cell.tiers.value,
-            "rho": cell.rho,
-            "error": cell.error.value,
-            "policies": {name: _figures(one) for name, one in cell.policies.items()},
-        }
-        for cell in cells
-    ]
-
-
-def _figures(one: Figures) -> dict[str, JsonValue]:
+def _to_json(name: str, cells: Sequence[Cell], hit_rates: Mapping[str, HitRate]) -> dict[str, object]:
     return {
-        "ttft_ms": {name: round(getattr(one, name), 2) for name in ("mean", "p50", "p90", "p99")},
-        "hit_by_tier": {tier: round(share, 4) for tier, share in one.hit_by_tier.items()},
-        "recomputed_tokens": int(one.recomputed_tokens),
-        "max_over_mean_busy": round(one.max_over_mean_busy, 4),
-        "max_over_mean_work": round(one.max_over_mean_work, 4),
-        "decisions_per_s": round(one.decisions_per_s),
+        "trace": name,
+        "cells": [
+            {
+                "tiers": cell.tiers.value,
+                "load": cell.load,
+                "error": cell.error.value,
+                "policies": {policy: _summary_to_json(summary) for policy, summary in cell.policies.items()},
+            }
+            for cell in cells
+        ],
+        "untimed": {
+            policy: {"hit_rate": round(result.hit_rate, 4), "max_over_mean_work": round(result.max_over_mean_work, 4)}
+            for policy, result in hit_rates.items()
+        },
     }
 
 
-def ordered(wanted: suite.Wanted) -> dict[str, JsonValue]:
-    """Hit rates with one tier and no time, and the most work over the mean."""
-    rows = read(wanted.trace, wanted.limit)
-    found: dict[str, JsonValue] = {}
-    for name in ORDERS:
-        one = order_only(rows, name, wanted.workers)
-        found[name] = {"hit_rate": round(one.hit_rate, 4), "max_over_mean_work": round(one.max_over_mean_work, 4)}
-    return found
+def _summary_to_json(summary: Summary) -> dict[str, object]:
+    return {
+        "ttft_ms": {name: round(getattr(summary, name), 2) for name in ("mean", "p50", "p90", "p99")},
+        "hit_by_tier": {tier: round(share, 4) for tier, share in summary.hit_by_tier.items()},
+        "recomputed_tokens": int(summary.recomputed_tokens),
+        "max_over_mean_busy": round(summary.max_over_mean_busy, 4),
+        "max_over_mean_work": round(summary.max_over_mean_work, 4),
+        "decisions_per_s": round(summary.decisions_per_s),
+    }
 
 
-def _show(document: dict[str, JsonValue]) -> None:
-    out = Console()
-    cells, orders = document["cells"], document["order_only"]
-    assert isinstance(cells, list) and isinstance(orders, dict)
-    table = Table("tiers", "load", "error", "policy", box=None, header_style="bold")
-    for name in ("mean", "p50", "p90", "p99 ms", "hit", "max/mean busy"):
-        table.add_column(name, justify="right")
+def _print_tables(cells: Sequence[Cell], hit_rates: Mapping[str, HitRate]) -> None:
+    console = Console(highlight=False)
     for cell in cells:
-        assert isinstance(cell, dict)
-        policies = cell["policies"]
-        assert isinstance(policies, dict)
-        for name, one in policies.items():
-            assert isinstance(one, dict)
-            ttft, hits = one["ttft_ms"], one["hit_by_tier"]
-            assert isinstance(ttft, dict) and isinstance(hits, dict)
-            times = [f"{float(str(ttft[key])):,.0f}" for key in ("mean", "p50", "p90", "p99")]
-            hit = sum(float(str(share)) for share in hits.values())
-            table.add_row(
-                str(cell["tiers"]), str(cell["rho"]), str(cell["error"]), name, *times, f"{hit:.1%}",
-                f"{float(str(one['max_over_mean_busy'])):.2f}",
-            )  # fmt: skip
-    # A line that the terminal wraps can still be read; a label or a number that was cut cannot.
-    out.width = max(out.width, out.measure(table, options=out.options.update_width(sys.maxsize)).maximum)
-    out.print(table)
-    second = Table("order only", "block hit rate", "max/mean work", box=None, header_style="bold")
-    for name, one in orders.items():
-        assert isinstance(one, dict)
-        second.add_row(name, f"{float(str(one['hit_rate'])):.3f}", f"{float(str(one['max_over_mean_work'])):.2f}")
-    out.print(second)
+        table = Table("policy", box=None, header_style="bold")
+        for heading in ("mean", "p50", "p90", "p99", "hits", "max/mean busy"):
+            table.add_column(heading, justify="right", overflow="fold")
+        for policy, summary in cell.policies.items():
+            times = [f"{value:,.0f}" for value in (summary.mean, summary.p50, summary.p90, summary.p99)]
+            hits = sum(summary.hit_by_tier.values())
+            table.add_row(policy.value, *times, f"{hits:.1%}", f"{summary.max_over_mean_busy:.2f}")
+        console.print(f"TTFT in ms: tiers {cell.tiers.value}, load {cell.load}, report error {cell.error.value}")
+        console.print(table, "")
+    table = Table("policy", "block hit rate", "max/mean work", box=None, header_style="bold")
+    for name, result in hit_rates.items():
+        table.add_row(name, f"{result.hit_rate:.3f}", f"{result.max_over_mean_work:.2f}")
+    console.print("Untimed replay with one cache tier", table)

@@ -12,7 +12,6 @@ from libs.controller.protocol import (
     AssignmentId,
     Candidate,
     Timings,
-    Usage,
 )
 
 
@@ -40,13 +39,11 @@ class LoadReleased:
 
 @dataclass(frozen=True, slots=True)
 class AttemptMeasured:
-    """An attempt completed. `candidate` has the prediction, and `usage` and `timings` the measurement.
+    """An attempt completed. `candidate` has the prediction and `timings` the measurement.
 
-    `rtt_ms` is the router's time to first token minus the worker's. It is included in `timings.first_token_ms`.
+    `timings.first_token_ms` includes the round trip: the router's time to first token minus the worker's.
     """
 
+    assignment: AssignmentId
     candidate: Candidate
-    usage: Usage
     timings: Timings
-    rtt_ms: float = 0.0
-    assignment: AssignmentId | None = None

@@ -217,12 +217,10 @@ class RankedCandidate:
 
     Attributes:
         chain: The chunks the worker would restore, starting with the first one that is not on its device.
-        uncorrected_queue_ms: The predicted queue time before calibration, comparable with the worker's own estimate.
     """
 
     candidate: Candidate
     chain: tuple[Node, ...] = ()
-    uncorrected_queue_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

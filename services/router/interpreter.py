@@ -31,7 +31,7 @@ from libs.controller.router.machine import RouterMachine
 from libs.controller.routing.fleet import Fleet
 from services.router.api.requests import ActiveRequests
 from services.router.clock import now_ms
-from services.router.decisions import Decisions
+from services.router.decisions.recorder import DecisionRecorder
 from services.router.metrics import RouterMetrics
 from services.router.planner import Planner
 from services.router.workers.assignments import Assignments
@@ -72,7 +72,7 @@ class Interpreter:
         planner: Planner,
         assignments: Assignments,
         requests: ActiveRequests,
-        decisions: Decisions,
+        decisions: DecisionRecorder,
         fleet: Fleet,
         metrics: RouterMetrics,
         on_crash: Callable[[BaseException], None],

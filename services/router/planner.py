@@ -1,8 +1,7 @@
-"""Plans: a request's name, its chain, the catalog's facts, then `libs.controller.routing.planner`.
+"""The I/O around routing: resolve the model name, look up the prompt's chunks, then call `plan_request`.
 
-The machine asks for a plan and always gets one; a catalog that is away or slow makes it a poorer plan (what is
-remembered, or recompute), never a failed request. Only a name that was never heard of cannot be planned without it: the
-request waits.
+Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
+based on cached entries. The exception is a model name that has never been resolved: that request waits for the catalog.
 """
 
 from __future__ import annotations
@@ -17,27 +16,26 @@ from libs.controller.catalog_facts import Model
 from libs.controller.protocol import GenerationRequest
 from libs.controller.router.effects import PlanRequested
 from libs.controller.router.events import Planned, RouterEvent
-from libs.controller.routing.coverage import covered, from_residency
 from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.match import Variant, make_variant
 from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from libs.controller.routing.planner import Variant, make_variant, plan_request
+from libs.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
 from libs.service.logs import get_logger
 from services.router.catalog.chunk_lookup import ChunkLookup
 from services.router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from services.router.clock import Spawn, now_ms
 from services.router.metrics import RouterMetrics
+from services.router.no_coverage import NoCoverageHandler
 from services.router.tracing import RequestSpans
-from services.router.uncovered import Uncovered
 
-_BY_HAND_S = 2.0
-"""An explanation waits for the catalog longer than a request does."""
+_EXPLAIN_LOOKUP_BUDGET_S = 2.0
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class Explanation:
-    """A plan and what it was made from. `revision` 0 = the catalog did not answer."""
+    """A plan and its inputs, for the `Explain` RPC. `revision` is 0 if the catalog did not answer."""
 
     plan: Plan
     variants: tuple[Variant, ...]
@@ -45,113 +43,119 @@ class Explanation:
 
 
 class Planner:
-    """See the module."""
+    """Makes plans in background tasks and passes them to `feed`, the router machine's input."""
 
     def __init__(
         self,
-        names: ModelResolver,
+        models: ModelResolver,
         lookups: ChunkLookup,
         fleet: Fleet,
         feed: Callable[[RouterEvent], None],
         spawn: Spawn,
         spans: RequestSpans,
         metrics: RouterMetrics,
-        budget_s: float,
-        uncovered: Uncovered,
+        lookup_budget_s: float,
+        no_coverage: NoCoverageHandler,
     ) -> None:
-        self._names = names
+        self._models = models
         self._lookups = lookups
         self._fleet = fleet
         self._feed = feed
         self._spawn = spawn
         self._spans = spans
         self._metrics = metrics
-        self._budget_s = budget_s
-        self._uncovered = uncovered
+        self._lookup_budget_s = lookup_budget_s
+        self._no_coverage = no_coverage
 
     def plan(self, effect: PlanRequested) -> None:
-        """Starts a plan; its answer is fed as `Planned`."""
-        self._spawn(self._answer(effect), "plan")
+        """Start planning. The result arrives as a `Planned` event."""
+        self._spawn(self._plan_and_feed(effect), "plan")
 
     async def explain(self, request: GenerationRequest) -> Explanation:
-        """The plan a request would get now. Raises ModelUnresolvedError, IdentityError."""
-        models = await self._names.resolve(request.model)
-        entries = [make_variant(model, request) for model in models]
-        found = await asyncio.gather(
-            *(self._lookups.lookup(entry, request, _BY_HAND_S, force_refresh=True) for entry in entries)
-        )
-        variants = tuple(one.variant for one in found)
-        plan = plan_request(request, variants, self._fleet, now_ms())
-        return Explanation(plan, variants, min((one.revision for one in found), default=0))
+        """Return the plan that a request would get now, from a fresh catalog lookup.
 
-    async def _answer(self, effect: PlanRequested) -> None:
+        Raises:
+            ModelUnresolvedError: If the model name is not cached and the catalog is unavailable.
+            IdentityError: If the tenant salt is malformed.
+        """
+        hashed = [make_variant(model, request) for model in await self._models.resolve(request.model)]
+        lookups = (
+            self._lookups.lookup(variant, request, _EXPLAIN_LOOKUP_BUDGET_S, force_refresh=True) for variant in hashed
+        )
+        results = await asyncio.gather(*lookups)
+        variants = tuple(result.variant for result in results)
+        plan = plan_request(request, variants, self._fleet, now_ms())
+        return Explanation(plan, variants, min((result.revision for result in results), default=0))
+
+    async def _plan_and_feed(self, effect: PlanRequested) -> None:
         with self._spans.planning(effect.request_id, effect.plan_id) as span:
-            plan = await self._make(effect)
+            plan = await self._make_plan(effect)
             span.set_attribute("segue.ranked", len(plan.ranked))
             if plan.obstacle is not None:
                 span.set_attribute("segue.obstacle", plan.obstacle.kind.value)
         self._feed(Planned(effect.request_id, effect.plan_id, plan))
 
-    async def _make(self, effect: PlanRequested) -> Plan:
-        began = time.perf_counter()
+    async def _make_plan(self, effect: PlanRequested) -> Plan:
+        started_s = time.perf_counter()
         request = effect.request
         try:
-            models = await self._names.resolve(request.model)
+            models = await self._models.resolve(request.model)
         except ModelUnresolvedError as error:
-            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_AWAY, str(error)))
+            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, str(error)))
         if effect.fingerprint:
-            models = self._pinned(models, effect.fingerprint)
+            models = self._pinned_variant(models, effect.fingerprint)
             if not models:
-                detail = f"the variant of model {request.model!r} that began this stream is not known any more"
+                detail = f"the variant of model {request.model!r} that began this stream is no longer known"
                 return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
-        hashed = time.perf_counter()
-        entries = _variants(models, request)
-        computed = time.perf_counter() - hashed
-        ranking = time.perf_counter()
-        revision = 0
-        plan = self._partial(entries, effect)
-        if plan is None:
-            if effect.fresh:
-                asked = (self._lookups.lookup(entry, request, self._budget_s) for entry in entries)
-                found = await asyncio.gather(*asked)
-                entries = [one.variant for one in found]
-                revision = max((one.revision for one in found), default=0)
-            else:
-                entries = [self._lookups.from_cache(entry, request) for entry in entries]
-            ranking = time.perf_counter()
-            plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid, held=effect.held)
-        ended = time.perf_counter()
-        self._metrics.record_plan(ended - began, computed + ended - ranking)
-        plan = replace(plan, revision=revision)
-        return self._uncovered.judge(effect, plan, [entry.model.fingerprint for entry in entries])
+        catalog_wait_s = time.perf_counter() - started_s
 
-    def _partial(self, entries: Sequence[Variant], effect: PlanRequested) -> Plan | None:
-        """A plan from residency alone; None where the catalog's facts could matter."""
+        variants = _hash_prompt(models, request)
+        plan = self._plan_without_lookup(variants, effect)
+        if plan is None:
+            lookup_started_s = time.perf_counter()
+            variants, revision = await self._look_up_chunks(variants, effect)
+            catalog_wait_s += time.perf_counter() - lookup_started_s
+            plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
+            plan = replace(plan, revision=revision)
+        total_s = time.perf_counter() - started_s
+        self._metrics.record_plan(total_s, total_s - catalog_wait_s)
+        return self._no_coverage.apply(effect, plan, [variant.model.fingerprint for variant in variants])
+
+    async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:
+        """Return the variants with their catalog entries, and the catalog's revision if it was asked."""
+        if not effect.fresh:
+            return [self._lookups.from_cache(variant, effect.request) for variant in variants], 0
+        lookups = (self._lookups.lookup(variant, effect.request, self._lookup_budget_s) for variant in variants)
+        results = await asyncio.gather(*lookups)
+        return [result.variant for result in results], max((result.revision for result in results), default=0)
+
+    def _plan_without_lookup(self, variants: Sequence[Variant], effect: PlanRequested) -> Plan | None:
+        """Return a plan of GPU hits, or None if a catalog lookup could lead to a better one."""
         request = effect.request
-        # Who was held for a prefix is dealt among all who can fetch it, and not sent to the one who has it.
+        # A request that was held for a prefix must be spread over the workers that can fetch it.
         if effect.whole or effect.held is not None:
             return None
-        if not any(covered(request, entry, self._fleet, now_ms(), effect.avoid) for entry in entries):
+        if not any(can_skip_lookup(request, variant, self._fleet, now_ms(), effect.avoid) for variant in variants):
             return None
-        entries = [self._lookups.from_cache(entry, request) for entry in entries]
-        plan = plan_request(request, entries, self._fleet, now_ms(), effect.avoid)
-        partial = from_residency(request, plan, effect.avoid, self._fleet.knobs)
-        if partial is not None:
+        variants = [self._lookups.from_cache(variant, request) for variant in variants]
+        full_plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid)
+        plan = gpu_only_plan(request, full_plan, effect.avoid)
+        if plan is not None:
             self._metrics.record_lookup("covered")
-        return partial
+        return plan
 
-    def _pinned(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:
-        """The variant a stream has begun with, also if its name does not list it any more."""
-        named = tuple(model for model in models if model.fingerprint == fingerprint)
-        remembered = self._names.model(fingerprint)
-        return named or ((remembered,) if remembered is not None else ())
+    def _pinned_variant(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:
+        """Return the variant on which a resumed stream began, even if the model name no longer lists it."""
+        listed = tuple(model for model in models if model.fingerprint == fingerprint)
+        cached = self._models.model(fingerprint)
+        return listed or ((cached,) if cached is not None else ())
 
 
-def _variants(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:
-    entries = []
+def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:
+    variants = []
     for model in models:
         try:
-            entries.append(make_variant(model, request))
+            variants.append(make_variant(model, request))
         except IdentityError as error:
-            log.error("a variant of the model cannot be hashed", fingerprint=model.fingerprint, reason=str(error))
-    return entries
+            log.error("cannot hash the prompt for a model variant", fingerprint=model.fingerprint, reason=str(error))
+    return variants

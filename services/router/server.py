@@ -30,10 +30,11 @@ from services.router.api.servicer import RouterServicer
 from services.router.catalog.chunk_lookup import ChunkLookup
 from services.router.catalog.endpoint_map import EndpointMap
 from services.router.catalog.model_resolver import ModelResolver
-from services.router.decision_batches import DecisionBatches
-from services.router.decisions import Decisions
+from services.router.decisions.recorder import DecisionRecorder
+from services.router.decisions.writer import DecisionWriter
 from services.router.interpreter import EventBus, Interpreter
 from services.router.metrics import RouterMetrics
+from services.router.no_coverage import NoCoverageHandler
 from services.router.planner import Planner
 from services.router.pool.admin import PoolAdmin
 from services.router.pool.metrics import PoolCollector
@@ -41,7 +42,6 @@ from services.router.pool.worker_pool import WorkerPool
 from services.router.readiness import ReadinessReporter
 from services.router.settings import RouterSettings
 from services.router.tracing import RequestSpans
-from services.router.uncovered import Uncovered
 from services.router.workers.assignments import Assignments
 from services.router.workers.direct_calls import DirectCalls
 from services.router.workers.monitor import WorkerMonitor
@@ -96,13 +96,17 @@ class Router:
         )
 
         # Planning and decision records.
-        self.uncovered = Uncovered(self._pool_policy, self._undrained_endpoints, self._replan_waiting, self._is_active)
+        self.uncovered = NoCoverageHandler(
+            self._pool_policy, self._undrained_endpoints, self._replan_waiting, self._is_active
+        )
         lookup_budget_s = settings.lookup_budget_ms / 1_000
         planner = Planner(
             self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
         )
-        self.batches = DecisionBatches(catalog, router_id, settings.decisions_queue, settings.decisions_interval_s)
-        self.decisions = Decisions(settings.decisions_kept, self.metrics, self.batches)
+        self.decision_writer = DecisionWriter(
+            catalog, router_id, settings.decisions_queue, settings.decisions_interval_s
+        )
+        self.decisions = DecisionRecorder(settings.decisions_kept, self.metrics, self.decision_writer)
 
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
@@ -146,7 +150,7 @@ class Router:
         service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
         service.spawn(self.models.run(), "model refresh")
         service.spawn(self.monitor.run(), "heartbeat timeouts")
-        service.spawn(self.batches.run(), "decision records")
+        service.spawn(self.decision_writer.run(), "decision records")
         await service.start()
         await self.endpoints.wait_first(self._settings.catalog_wait_s)
         if self.endpoints.endpoints:
@@ -169,7 +173,7 @@ class Router:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self.workers.pool.shutdown(0.0)
-            await self.batches.flush(min(_DECISION_FLUSH_TIMEOUT_S, max(0.0, deadline - loop.time())))
+            await self.decision_writer.flush(min(_DECISION_FLUSH_TIMEOUT_S, max(0.0, deadline - loop.time())))
         finally:
             self.interpreter.stop()
 
@@ -177,7 +181,7 @@ class Router:
         self.monitor.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
         self.models.request_refresh()  # A new worker may have registered a new model variant.
-        self.uncovered.changed()
+        self.uncovered.reevaluate()
 
     def _replan_waiting(self) -> None:
         """Plan all queued requests again, after a change that may let them run."""
@@ -206,7 +210,7 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
     exporter.export("attach", router.attach.counters)
     exporter.export("map", router.endpoints.counters)
     exporter.export("model_names", router.models.counters)
-    exporter.export("decisions", router.batches.counters)
+    exporter.export("decisions", router.decision_writer.counters)
 
     metrics.export_gauge("queue_length", "Requests waiting for capacity", lambda: machine.waiting)
     metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: len(router.uncovered))

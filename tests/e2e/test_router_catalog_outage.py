@@ -102,7 +102,7 @@ async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_serve
                     await (await ingress.submit()).completed(4)
                     assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
                 # Decisions made during the outage are recorded exactly once.
-                counters = router.batches.counters
+                counters = router.decision_writer.counters
                 await eventually(lambda: counters.waiting == 0 and counters.appended == 4, "decisions appended")
                 stored = await stub.ListDecisions(catalog_pb2.ListDecisionsRequest())
                 assert len(stored.records) == 4 == len({record.request_id for record in stored.records})

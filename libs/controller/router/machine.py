@@ -653,10 +653,7 @@ class RouterMachine:
         self._by_process.setdefault(process, {})[request.request_id] = None
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
-        # The worker compares this with its own uncalibrated estimate. Given the calibrated value, a worker that
-        # overestimates its queue would decline every offer.
-        offered = replace(candidate, queue_ms=option.uncorrected_queue_ms)
-        offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, offered, option.chain)
+        offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate),
@@ -681,7 +678,7 @@ class RouterMachine:
         request_id = state.request.request_id
         self._windows.release_slot(request_id)
         if state.held is None:
-            state.held = HeldPrefix(hold.prefix, hold.tokens, self._holds.seat(hold), hold.alone_ms)
+            state.held = HeldPrefix(hold.prefix, hold.tokens, hold.max_wait_ms)
             state.held_at_ms = self._now
         else:
             state.held = replace(state.held, prefix=hold.prefix, tokens=hold.tokens)
@@ -933,7 +930,7 @@ def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:
     reported = result.timings
     rtt_ms = max(0.0, attempt.first_delta_ms - reported.ttft_ms) if attempt.first_delta_ms is not None else 0.0
     timings = replace(reported, first_token_ms=reported.first_token_ms + rtt_ms)
-    return AttemptMeasured(attempt.candidate, result.usage, timings, rtt_ms, attempt.assignment)
+    return AttemptMeasured(attempt.assignment, attempt.candidate, timings)
 
 
 def _validate(submission: Submission) -> str:

@@ -1,1 +1,14 @@
-"""Routing: choose a worker and a cached prefix for a request."""
+"""Routing: choose the worker and cached prefix with the lowest predicted time to first token (TTFT).
+
+`planner.plan_request` runs these steps and returns a `plan.Plan`:
+
+1. `match` finds how much of the prompt's KV cache each worker holds.
+2. `filters` removes workers that cannot run the request. Add a new hard constraint there.
+3. `score` predicts TTFT for a shortlist of workers. `restore` prices loading from RAM, SSD, peers and S3.
+4. `pick` orders the candidates and breaks near ties.
+5. `bursts` holds or spreads requests that share a new prefix.
+
+The steps read a `fleet.Fleet`, the router's view of its workers, which contains the `prefix_index` and the
+`calibration` state. `fact_cache` caches catalog lookups and `knobs` lists the parameters. Nothing here does I/O or
+reads a clock, so the router and both simulators run the same code. See docs/routing.md.
+"""

@@ -1,7 +1,7 @@
-"""The router's memory of chunk facts: an LRU, so that a look-up asks the catalog only for what is not known. Pure.
+"""An LRU cache of the catalog's chunk entries, so that the router looks up only the unknown end of a prompt.
 
-Chunks are immutable (only layer groups are added), their replicas are not: each entry remembers when it was heard,
-and a prefix with an entry older than the replica TTL is `stale`: usable, but worth asking again.
+A stored chunk never changes, but its SSD replicas come and go. An entry older than the replica TTL is therefore stale:
+it is still usable, and the caller should refresh it.
 """
 
 from __future__ import annotations
@@ -9,61 +9,55 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from cachetools import LRUCache
+
 from libs.controller.catalog_facts import Node
 from libs.controller.routing.knobs import FACT_KNOBS, FactKnobs
 
 
 @dataclass(frozen=True, slots=True)
 class KnownPrefix:
-    """The longest known run of nodes from the start of a chain, and whether some of it should be asked again."""
+    """Cached entries for the leading chunks of a prompt, and whether any of them is stale."""
 
     nodes: tuple[Node, ...]
     stale: bool
 
 
 class FactCache:
-    """By (fingerprint, hash). Times in ms on the caller's clock."""
+    """Catalog entries by model fingerprint and chunk hash."""
 
     def __init__(self, knobs: FactKnobs = FACT_KNOBS) -> None:
         self.knobs = knobs
-        self._nodes: dict[tuple[str, str], tuple[Node, float]] = {}  # least recently used first
+        self._entries: LRUCache[tuple[str, str], tuple[Node, float]] = LRUCache(knobs.nodes)
 
     def __len__(self) -> int:
-        return len(self._nodes)
+        return len(self._entries)
 
     def put(self, fingerprint: str, nodes: Iterable[Node], now_ms: float) -> None:
-        """Nodes as the catalog just answered (tails too); newer facts replace older ones."""
-        for node in nodes:
-            key = (fingerprint, node.chunk.hash)
-            self._nodes.pop(key, None)
-            self._nodes[key] = (node, now_ms)
-        while len(self._nodes) > self.knobs.nodes:
-            del self._nodes[next(iter(self._nodes))]
+        """Store the entries that a catalog lookup has just returned."""
+        if self.knobs.nodes:
+            for node in nodes:
+                self._entries[fingerprint, node.chunk.hash] = (node, now_ms)
 
     def forget(self, fingerprint: str, hashes: Iterable[str]) -> None:
-        """Facts that proved wrong (a chunk was collected)."""
-        for name in hashes:
-            self._nodes.pop((fingerprint, name), None)
+        """Drop the entries of chunks that the catalog no longer has."""
+        for chunk_hash in hashes:
+            self._entries.pop((fingerprint, chunk_hash), None)
 
-    def node(self, fingerprint: str, name: str) -> Node | None:
-        """One fact, if known; counts as a use."""
-        return self._use((fingerprint, name))[0]
+    def node(self, fingerprint: str, chunk_hash: str) -> Node | None:
+        """Return the entry of one chunk if it is cached, however old."""
+        cached = self._entries.get((fingerprint, chunk_hash))
+        return cached[0] if cached else None
 
     def known(self, fingerprint: str, hashes: Sequence[str], now_ms: float) -> KnownPrefix:
-        """The longest known prefix of a chain."""
+        """Return the entries for `hashes` up to the first one that is not cached."""
         nodes: list[Node] = []
         stale = False
-        for name in hashes:
-            node, heard_ms = self._use((fingerprint, name))
-            if node is None:
+        for chunk_hash in hashes:
+            cached = self._entries.get((fingerprint, chunk_hash))
+            if cached is None:
                 break
+            node, stored_ms = cached
             nodes.append(node)
-            stale = stale or now_ms - heard_ms >= self.knobs.replica_ttl_ms
+            stale = stale or now_ms - stored_ms >= self.knobs.replica_ttl_ms
         return KnownPrefix(tuple(nodes), stale)
-
-    def _use(self, key: tuple[str, str]) -> tuple[Node | None, float]:
-        entry = self._nodes.pop(key, None)
-        if entry is None:
-            return None, 0.0
-        self._nodes[key] = entry
-        return entry

@@ -1,184 +1,104 @@
-"""Scoring: predicted time to first token, its corrections by experience, and the order of near ties.
+"""Pick: order scored candidates, best first.
 
-    ttft = max(queue, load) + restore + compute · prefill per token + first token            (controller.md)
-
-Loading a lower tier runs off the device loop and overlaps the queue, hence the maximum. Every cost is what the worker
-itself has measured, and what it measures wrong persistently is corrected (`corrections`).
-
-Candidates within 1 % or 2 ms of the best are ordered by the length of their worker's resident prefix, then by
-rendezvous hash of (request id, worker): deterministic and replayable, and two routers with one snapshot do not herd.
-Who would compute a long prefix that nobody has draws by the prefix instead, so that routers that do not talk choose one
-worker for it; who was held for such a prefix is dealt a seat (`TieBreak`, and see `holding`).
+Predictions are not exact, so candidates close to the best count as tied. A tie goes to the worker with the longest
+prefix in GPU pages, then to a rendezvous hash of request and worker. The hash keeps routers with the same view from all
+choosing one worker, and unlike a random choice it lets `segue decisions replay` reproduce the order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
 from blake3 import blake3
 
-from libs.controller.protocol import Candidate, DecodeCost, PrefillCost, RankedCandidate, Tier
-from libs.controller.routing.corrections import Correction
-from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from libs.controller.protocol import Candidate, Tier
 from libs.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
 
-_WORD = 2**64 - 1
-MIX_ADD, MIX_FIRST, MIX_SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
-
-
-def predicted_ms(queue_ms: float, load_ms: float, restore_ms: float, prefill_ms: float, first_token_ms: float) -> float:
-    """The formula."""
-    return max(queue_ms, load_ms) + restore_ms + prefill_ms + first_token_ms
-
-
-def ttft_ms(candidate: Candidate) -> float:
-    """The formula, over a candidate's terms (already corrected)."""
-    prefill_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
-    return predicted_ms(
-        candidate.queue_ms, candidate.load_ms, candidate.restore_ms, prefill_ms, candidate.first_token_ms
-    )
-
-
-def scored(candidate: Candidate, correction: Correction) -> Candidate:
-    """The candidate with its raw terms corrected and its prediction filled in."""
-    raw = ttft_ms(candidate)
-    corrected = replace(
-        candidate,
-        queue_ms=candidate.queue_ms * correction.queue,
-        load_ms=candidate.load_ms * correction.restore,
-        restore_ms=candidate.restore_ms * correction.restore,
-        prefill_ms_per_token=candidate.prefill_ms_per_token * correction.prefill,
-        first_token_ms=candidate.first_token_ms * correction.first,
-    )
-    total = ttft_ms(corrected)
-    return replace(corrected, ttft_ms=total, correction=total / raw if raw > 0 else 1.0)
-
-
-def work_ms(candidate: Candidate) -> float:
-    """How long the candidate occupies its worker's device for itself alone before its first token: what a router adds
-    to its queue. (The step that draws the first token is everybody's: a worker's lanes share it.)
-    """
-    return candidate.restore_ms + candidate.compute_tokens * candidate.prefill_ms_per_token
-
-
-@lru_cache(maxsize=65_536)
-def name_hash(name: str) -> int:
-    """64 bits of a request's or worker's name, equal in every process."""
-    return int.from_bytes(blake3(name.encode()).digest(8), "little")
-
-
-def mixed(value: int) -> int:
-    """A bijection of 64 bits in which every bit hangs on every other (the finalizer of SplitMix64, Steele et al. 2014).
-    `candidates` does the same to whole columns.
-    """
-    value = (value + MIX_ADD) & _WORD
-    value = ((value ^ (value >> 30)) * MIX_FIRST) & _WORD
-    value = ((value ^ (value >> 27)) * MIX_SECOND) & _WORD
-    return value ^ (value >> 31)
-
-
-def rendezvous(request_id: str, worker: str) -> int:
-    """Orders workers differently for each request, equally in every process."""
-    return mixed(name_hash(request_id) ^ name_hash(worker))
-
-
-Score = tuple[bool, float, str, int, int, str]
-"""What a candidate is ranked by: to be avoided, ttft_ms, worker, tier, cached tokens, fingerprint."""
-
-
-def order(
-    request_id: str, scores: Sequence[Score], knobs: RoutingKnobs = ROUTING_KNOBS, draw: TieBreak = DEFAULT_TIEBREAK
-) -> list[int]:
-    """Indices of the scores, best first. Total and deterministic, whatever the order of `scores`."""
-    band, others = _parted(request_id, scores, knobs, draw)
-    if draw.seat:
-        workers = _workers(band, scores)
-        places = {worker: (place - draw.seat) % len(workers) for place, worker in enumerate(workers)}
-        band.sort(key=lambda index: places[scores[index][2]])
-    return band + others
-
-
-def seated(scores: Sequence[Score], knobs: RoutingKnobs, draw: TieBreak, served: Mapping[str, int]) -> TieBreak:
-    """The draw at the seat of the worker among near ties that has been given the fewest, by `served`."""
-    workers = _workers(_parted("", scores, knobs, draw)[0], scores)
-    least = min(range(len(workers)), key=lambda place: (served.get(workers[place], 0), place), default=0)
-    return replace(draw, seat=least)
-
-
-def _parted(
-    request_id: str, scores: Sequence[Score], knobs: RoutingKnobs, draw: TieBreak
-) -> tuple[list[int], list[int]]:
-    """Near ties in the order of their workers' hashes, and the others, best first."""
-    ordered = sorted(range(len(scores)), key=scores.__getitem__)
-    if not ordered:
-        return [], []
-    shunned, best_ms, *_ = scores[ordered[0]]
-    limit = max(band_ms(best_ms, knobs), best_ms + draw.band_ms)
-    near = 1
-    while near < len(ordered) and scores[ordered[near]][1] <= limit and scores[ordered[near]][0] == shunned:
-        near += 1
-    if draw.tokens:
-        able = [index for index in ordered[:near] if scores[index][4] >= draw.tokens]
-        near, ordered = len(able), [*able, *[index for index in ordered if index not in able]]
-    band, others = ordered[:near], ordered[near:]
-    if near > 1:
-        # Within the band the worker is drawn by hash; of one worker's own candidates the quickest stays first.
-        name = draw.name or request_id
-        band.sort(key=lambda index: rendezvous(name, scores[index][2]))
-        if draw == DEFAULT_TIEBREAK:
-            # On a fast device a few pages save less time than the band is wide, but reusing them also saves memory.
-            resident = {scores[index][2]: scores[index][4] for index in band if scores[index][3] == Tier.GPU}
-            band.sort(key=lambda index: -resident.get(scores[index][2], 0))
-    return band, others
-
-
-def _workers(band: Sequence[int], scores: Sequence[Score]) -> list[str]:
-    return list(dict.fromkeys([scores[index][2] for index in band]))
-
-
-def band_ms(best_ms: float, knobs: RoutingKnobs) -> float:
-    """Up to where a prediction is as good as the best."""
-    return best_ms + max(best_ms * knobs.near_tie_ratio, knobs.near_tie_ms)
+NEAR_TIE_RATIO = 0.01
+NEAR_TIE_MS = 2.0
+_MASK_64 = 2**64 - 1
 
 
 def rank(
     request_id: str,
-    options: Sequence[RankedCandidate],
-    avoid: Sequence[str],
-    knobs: RoutingKnobs = ROUTING_KNOBS,
-    draw: TieBreak = DEFAULT_TIEBREAK,
-) -> tuple[RankedCandidate, ...]:
-    """Best first. Workers in `avoid` come behind all others. Total and deterministic, whatever the input's order."""
-    shunned = frozenset(avoid)
-    scores = [score_of(option.candidate, shunned) for option in options]
-    return tuple(options[index] for index in order(request_id, scores, knobs, draw))
+    candidates: Collection[Candidate],
+    avoid: Collection[str] = (),
+    tiebreak: TieBreak = DEFAULT_TIEBREAK,
+) -> list[Candidate]:
+    """Order candidates, best first. The result does not depend on their input order.
+
+    Args:
+        request_id: The tie-break key, unless `tiebreak` names another.
+        candidates: Scored candidates, possibly several per worker.
+        avoid: Workers that recently failed this request. They rank behind all others.
+        tiebreak: How to order near ties.
+    """
+    tied, others = _split_ties(candidates, avoid, tiebreak)
+    workers = _hash_order(tied, tiebreak.key or request_id)
+    if tiebreak == DEFAULT_TIEBREAK:
+        # On a fast device a few pages save less time than the tie is wide, but reusing them also saves memory.
+        gpu_tokens = {candidate.worker: candidate.cached_tokens for candidate in tied if candidate.tier is Tier.GPU}
+        workers.sort(key=lambda worker: -gpu_tokens.get(worker, 0))
+    places = {worker: (place - tiebreak.offset) % len(workers) for place, worker in enumerate(workers)}
+    return sorted(tied, key=lambda candidate: places[candidate.worker]) + others
 
 
-def score_of(candidate: Candidate, shunned: frozenset[str]) -> Score:
-    """A candidate's place before near ties are drawn."""
-    return (
-        candidate.worker in shunned,
-        candidate.ttft_ms,
-        candidate.worker,
-        candidate.tier,
-        candidate.cached_tokens,
-        candidate.fingerprint,
-    )
+def favor_least_used(
+    candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak, counts: Mapping[str, int]
+) -> TieBreak:
+    """Return `tiebreak` rotated so that `rank` starts with the tied worker that has the lowest count."""
+    tied, _ = _split_ties(candidates, avoid, tiebreak)
+    usage = [counts.get(worker, 0) for worker in _hash_order(tied, tiebreak.key)]
+    return replace(tiebreak, offset=usage.index(min(usage)) if usage else 0)
 
 
-def prefill_cost(table: Sequence[PrefillCost], context: int, knobs: RoutingKnobs = ROUTING_KNOBS) -> float:
-    """Measured ms per token at a context of this many tokens (tables ascend; beyond the last bucket, its value)."""
-    for bucket in table:
-        if context <= bucket.up_to_tokens:
-            return bucket.ms_per_token
-    return table[-1].ms_per_token if table else knobs.default_prefill_ms_per_token
+def tie_limit_ms(best_ms: float) -> float:
+    """Return the highest TTFT that still ties with `best_ms`."""
+    return best_ms + max(best_ms * NEAR_TIE_RATIO, NEAR_TIE_MS)
 
 
-def decode_cost(table: Sequence[DecodeCost], lanes: int, knobs: RoutingKnobs = ROUTING_KNOBS) -> float:
-    """Measured ms of a decode step over this many lanes."""
-    for bucket in table:
-        if lanes <= bucket.lanes:
-            return bucket.step_ms
-    return table[-1].step_ms if table else knobs.default_first_token_ms
+def rendezvous_hash(key: str, worker: str) -> int:
+    """Return a 64-bit hash that orders workers differently for each key and identically in every process."""
+    # This is the SplitMix64 finalizer (Steele et al., 2014), which is cheaper than hashing each pair of strings.
+    value = ((_hash_string(key) ^ _hash_string(worker)) + 0x9E3779B97F4A7C15) & _MASK_64
+    value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK_64
+    value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK_64
+    return value ^ (value >> 31)
+
+
+@lru_cache(maxsize=65_536)
+def _hash_string(text: str) -> int:
+    return int.from_bytes(blake3(text.encode()).digest(8), "little")
+
+
+def _hash_order(candidates: Sequence[Candidate], key: str) -> list[str]:
+    return sorted({candidate.worker for candidate in candidates}, key=lambda worker: rendezvous_hash(key, worker))
+
+
+def _split_ties(
+    candidates: Collection[Candidate], avoid: Collection[str], tiebreak: TieBreak
+) -> tuple[list[Candidate], list[Candidate]]:
+    """Return the candidates that tie with the best and the others, each sorted by score."""
+
+    def sort_key(candidate: Candidate) -> tuple[bool, float, str, Tier, int, str]:
+        identity = (candidate.worker, candidate.tier, candidate.cached_tokens, candidate.fingerprint)
+        return (candidate.worker in avoid, candidate.ttft_ms, *identity)
+
+    if not candidates:
+        return [], []
+    ordered = sorted(candidates, key=sort_key)
+    best = ordered[0]
+    limit_ms = max(tie_limit_ms(best.ttft_ms), best.ttft_ms + tiebreak.window_ms)
+    tied, others = [], []
+    for candidate in ordered:
+        if (
+            candidate.ttft_ms <= limit_ms
+            and candidate.cached_tokens >= tiebreak.min_cached_tokens
+            and (candidate.worker in avoid) == (best.worker in avoid)
+        ):
+            tied.append(candidate)
+        else:
+            others.append(candidate)
+    return tied, others

@@ -1,50 +1,30 @@
-"""The result of routing one request."""
+"""The result of routing one request: the values that the planner hands to the router state machine."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
 
-from libs.controller.protocol import (
-    Pruned,
-    RankedCandidate,
-    StatusCode,
-)
-
-
-@dataclass(frozen=True, slots=True)
-class TieBreak:
-    """How near ties are drawn. `name`: hashed with each worker, "" = the request's id; `seat`: the workers' order is
-    turned by so many places; `band_ms`: how far beyond the best near ties reach at least, of those that begin behind
-    `tokens` or more.
-    """
-
-    name: str = ""
-    seat: int = 0
-    band_ms: float = 0.0
-    tokens: int = 0
-
-
-DEFAULT_TIEBREAK = TieBreak()
+from libs.controller.protocol import Process, Pruned, RankedCandidate, StatusCode
 
 
 class ObstacleKind(Enum):
-    """Why a plan has no candidate. `code` is the status if nothing can change it; None = waiting may help."""
+    """The reason why a plan has no candidate."""
 
     UNKNOWN_MODEL = "unknown-model"
     TOO_LONG = "too-long"
     NO_WORKER = "no-worker"
-    NO_COVERAGE = "no-coverage"  # as NO_WORKER, where waiting (longer) is not wanted
+    NO_COVERAGE = "no-coverage"  # Like NO_WORKER, but the pool's policy forbids waiting any longer.
     NO_CAPACITY = "no-capacity"
-    CATALOG_AWAY = "catalog-away"
+    CATALOG_UNAVAILABLE = "catalog-unavailable"
 
     @property
     def code(self) -> StatusCode | None:
-        """NOT_FOUND or INVALID_ARGUMENT for the two that never become feasible, UNAVAILABLE for one given up."""
-        return _ENDS.get(self)
+        """The status with which the request fails, or None if it should wait and be planned again."""
+        return _FATAL_STATUS.get(self)
 
 
-_ENDS = {
+_FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
     ObstacleKind.TOO_LONG: StatusCode.INVALID_ARGUMENT,
     ObstacleKind.NO_COVERAGE: StatusCode.UNAVAILABLE,
@@ -53,47 +33,73 @@ _ENDS = {
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """Why nothing is feasible, for a human in `detail` (values and remedy, no tenant data)."""
+    """Why no worker can run a request. `detail` reaches the client and must not contain tenant data."""
 
     kind: ObstacleKind
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
-    """Others compute a prefix that this request would compute anew: it had better wait and fetch it (`holding`).
+class TieBreak:
+    """How candidates with nearly equal scores are ordered. It is recorded so that a decision can be replayed.
 
-    `prefix`: its name, of `tokens` tokens; `leaders`: the processes (worker, epoch) that compute it, or have it where
-    nobody can fetch it yet; `wait_ms`: how long this is worth waiting for now, `alone_ms`: for a request in all.
+    Attributes:
+        key: Hashed with each worker id to order the tied workers. Empty means the request id.
+        offset: Number of places by which that order is rotated.
+        window_ms: Widens the tie to candidates up to this much slower than the best.
+        min_cached_tokens: Excludes candidates with a shorter cached prefix from the tie.
+    """
+
+    key: str = ""
+    offset: int = 0
+    window_ms: float = 0.0
+    min_cached_tokens: int = 0
+
+
+DEFAULT_TIEBREAK = TieBreak()
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """An instruction to wait for a prefix that other workers are prefilling, instead of prefilling it again.
+
+    Attributes:
+        prefix: Hash of the prefix's last chunk.
+        tokens: Length of the prefix.
+        leaders: The worker processes that are prefilling it, or have it only in GPU pages, which peers cannot read.
+        wait_ms: Time after which the request is planned again if the leaders report nothing.
+        max_wait_ms: Limit on all of the request's holds together: the time it would need to prefill alone.
     """
 
     prefix: str
     tokens: int
-    leaders: tuple[tuple[str, int], ...]
+    leaders: tuple[Process, ...]
     wait_ms: float
-    alone_ms: float
+    max_wait_ms: float
 
 
 @dataclass(frozen=True, slots=True)
 class HeldPrefix:
-    """What is known of a request that was held when it is planned anew: for which prefix, the seat it was dealt among
-    those held for it here, and how much longer it may be held (0 = no longer).
-    """
+    """The prefix for which a request was held and how much longer it may wait; an input to its next plan."""
 
     prefix: str
     tokens: int
-    seat: int
     remaining_wait_ms: float
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The outcome of planning one attempt: candidates best first, or the obstacle. Exactly one of the two is empty.
+    """Either ranked candidates or an obstacle, never both.
 
-    `partial`: the catalog was not asked, and only who has the prefix in its pages is ranked. When they are used up, a
-    whole plan is made before anything else. `revision`: of the catalog's facts it is made from; 0 = from memory.
-    `hold`: why none of the candidates should be asked yet; `leads`: the best of them computes a long prefix that others
-    may come to wait for; `draw`: how near ties were drawn.
+    Attributes:
+        ranked: Candidates in the order in which they should be offered the request.
+        pruned: Counts of rejected workers and candidates, by reason.
+        obstacle: Why there is no candidate.
+        partial: The catalog lookup was skipped and only GPU hits are ranked. If they all decline, a full plan is made.
+        revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
+        hold: Set if the request should wait instead of being offered now.
+        leads: The best candidate prefills a prefix so long that other requests may be held for it.
+        tiebreak: How near ties were ordered.
     """
 
     ranked: tuple[RankedCandidate, ...] = ()

@@ -251,7 +251,7 @@ class RouterChecker:
         if hold is None:
             raise Invariant.FENCING.violated(f"{effect.timer} was set although the plan has no hold")
         if request.max_hold_ms is None:
-            request.max_hold_ms = hold.alone_ms
+            request.max_hold_ms = hold.max_wait_ms
         if effect.after_ms > request.max_hold_ms:
             raise Invariant.TERMINATION.violated(f"{effect} exceeds the {request.max_hold_ms} ms that prefill takes")
         self._holds[effect.timer] = hold

@@ -11,12 +11,12 @@ from enum import IntEnum
 
 from libs.controller.protocol import GenerationRequest, RankedCandidate, Tier
 from libs.controller.router.effects import PlanRequested
-from libs.controller.routing.coverage import covered, from_residency
 from libs.controller.routing.fact_cache import FactCache
 from libs.controller.routing.fleet import Fleet
 from libs.controller.routing.knobs import FactKnobs
+from libs.controller.routing.match import Variant
 from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from libs.controller.routing.planner import Variant, plan_request
+from libs.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
 from libs.simulation.core import workload
 from libs.simulation.nodes.environment import Environment
 
@@ -59,7 +59,7 @@ class Planner:
         catalog_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
         self._model_resolved = self._model_resolved or catalog_available
         if not self._model_resolved:
-            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_AWAY, "no catalog has answered yet"))
+            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, "no catalog has answered yet"))
         if request.model != workload.MODEL_NAME:
             return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
         partial = effect.fresh and self._can_skip_lookup(effect)
@@ -79,13 +79,15 @@ class Planner:
         variant = replace(variant, nodes=nodes, tail=tail)
         plan = plan_request(request, (variant,), self.fleet, self.env.queue.now, effect.avoid, held=effect.held)
         if partial:
-            plan = from_residency(request, plan, effect.avoid, self.fleet.knobs) or plan
+            plan = gpu_only_plan(request, plan, effect.avoid) or plan
         return self._apply_defect(plan)
 
     def _can_skip_lookup(self, effect: PlanRequested) -> bool:
         if effect.whole or effect.held is not None or effect.request.model != workload.MODEL_NAME:
             return False
-        return covered(effect.request, self._variant(effect.request), self.fleet, self.env.queue.now, effect.avoid)
+        return can_skip_lookup(
+            effect.request, self._variant(effect.request), self.fleet, self.env.queue.now, effect.avoid
+        )
 
     def _variant(self, request: GenerationRequest) -> Variant:
         return Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
@@ -103,7 +105,10 @@ class Planner:
             return replace(plan, ranked=ranked[::-1])
         if defect is PlanDefect.NO_QUEUE:
             by_queue = sorted(ranked, key=lambda option: -option.candidate.queue_ms)
-            return replace(plan, ranked=tuple(replace(option, uncorrected_queue_ms=0.0) for option in by_queue))
+            return replace(
+                plan,
+                ranked=tuple(replace(option, candidate=replace(option.candidate, queue_ms=0.0)) for option in by_queue),
+            )
         return replace(plan, ranked=tuple(_corrupt_candidate(option, defect) for option in ranked))
 
 

@@ -1,195 +1,159 @@
-"""The replay: arrivals, a router with one policy, workers, and what the policy hears of them, by one event heap.
+"""The event loop of trace replay. It connects arrivals, one routing policy and the simulated workers.
 
-Equal inputs give equal runs: events of one time are taken in the order in which they were made, and every draw comes
-from the seed.
+Runs are deterministic: simultaneous events run in the order in which they were scheduled, and all randomness comes from
+the seed. Only `ReplayResult.decision_s` reads a real clock.
 """
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heappop, heappush
+from itertools import count
 from time import perf_counter
 
-from libs.simulation.traces.costs import Costs, Error, TierSet
-from libs.simulation.traces.recorded import Recorded
-from libs.simulation.traces.routing import Factors, Policy, Sample
-from libs.simulation.traces.tiers import Directory, Local
+from libs.simulation.traces.cache import ClusterStorage
+from libs.simulation.traces.costs import DEFAULT_COSTS, Costs, ReportError, TierSet
+from libs.simulation.traces.policies.base import ErrorFactors, Policy, WorkerReport
+from libs.simulation.traces.trace_file import TraceRequest
 from libs.simulation.traces.worker import Job, Worker
 
-_ARRIVE, _FORM, _SAMPLE, _HEARD, _FINISHED = range(5)
-_NEVER = math.inf
-_PROGRESS = 256  # requests between two reports of it
-_Event = tuple[float, int, int, int, Job | Sample | None]  # when, order, kind, worker, what
+
+@dataclass(frozen=True)
+class ReplayConfig:
+    """The parameters of one replay. The first `warmup_requests` are routed but left out of the result."""
+
+    policy: str
+    tiers: TierSet
+    error: ReportError
+    seed: int
+    workers: int = 8
+    costs: Costs = DEFAULT_COSTS
+    warmup_requests: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedJob:
+    """A finished job, its worker, its TTFT as seen by the router, and its device time (`Costs.work_ms`)."""
+
+    job: Job
+    worker: int
+    ttft_ms: float
+    work_ms: float
 
 
 @dataclass
-class Replayed:
-    """What a run found, the first `skipped` requests left out of all sums. By request: `ttft_ms`, `chosen`,
-    `decision_s`, `timeline`; by worker: `busy_ms`, `work_ms`; by tier: `hits`.
-    """
+class ReplayResult:
+    """The finished jobs, each worker's time with a non-empty batch, and the real duration of each decision."""
 
-    ttft_ms: list[float]
-    hits: dict[str, int] = field(default_factory=dict)  # prompt tokens not computed, by tier
-    prompt_tokens: int = 0
-    computed_tokens: int = 0
-    recomputed_tokens: int = 0
+    finished: list[FinishedJob] = field(default_factory=list)
     busy_ms: list[float] = field(default_factory=list)
-    work_ms: list[float] = field(default_factory=list)
-    span_ms: float = 0.0
-    skipped: int = 0
     decision_s: list[float] = field(default_factory=list)
-    timeline: list[tuple[float, int, float]] = field(default_factory=list)  # when, worker, work then begun
-    chosen: list[int] = field(default_factory=list)  # worker by request
+
+
+class _Reporter:
+    """Builds the heartbeats of one worker."""
+
+    def __init__(self, index: int, worker: Worker, config: ReplayConfig) -> None:
+        self.new_jobs: list[Job] = []
+        self._index = index
+        self._worker = worker
+        self._config = config
+        self._rng = random.Random(config.seed * 1_000_003 + index)
+        self._errors = ErrorFactors() if config.error is ReportError.NONE else self._sample_errors()
+        self._reported_inflight: set[int] = set()
+
+    def report(self, now_ms: float) -> WorkerReport:
+        if self._config.error is ReportError.REDRAWN:
+            self._errors = self._sample_errors()
+        cache, queue_ms = self._worker.cache, self._worker.queue_ms(now_ms)
+        inflight = tuple(self._new_inflight_blocks(now_ms, queue_ms))
+        self.new_jobs.clear()
+        device, ram, ssd = cache.device.take_changes(), cache.ram.take_changes(), cache.ssd.take_changes()
+        self._reported_inflight.difference_update(device.added, device.evicted)
+        return WorkerReport(self._index, queue_ms, self._worker.active, device, ram, ssd, inflight, self._errors)
+
+    def _new_inflight_blocks(self, now_ms: float, queue_ms: float) -> Iterator[tuple[int, float]]:
+        for job in self.new_jobs:
+            if job.prefilled_ms >= 0:
+                continue
+            starts_in_ms = job.started_ms - now_ms if job.started_ms >= 0 else queue_ms
+            ready_in_ms = starts_in_ms + job.planned_prefill_tokens * self._config.costs.prefill_ms_per_token
+            for block in job.request.blocks[job.planned_blocks :]:
+                if block not in self._reported_inflight and block not in self._worker.cache.device:
+                    self._reported_inflight.add(block)
+                    yield block, ready_in_ms
+
+    def _sample_errors(self) -> ErrorFactors:
+        limit = self._config.costs.max_report_error
+        return ErrorFactors(*(self._rng.uniform(1 - limit, 1 + limit) for _ in range(4)))
 
 
 class Cluster:
-    """See the module."""
+    """One router and its workers, good for a single `run`."""
 
-    def __init__(
-        self,
-        rows: Sequence[Recorded],
-        policy: Policy,
-        workers: int,
-        tiers: TierSet,
-        costs: Costs,
-        error: Error,
-        seed: int,
-        directory: Directory,
-        skip: int = 0,
-    ) -> None:
-        self._rows, self._policy, self._costs = rows, policy, costs
-        self.workers = [Worker(number, costs, tiers, directory) for number in range(workers)]
-        self._events: list[_Event] = []
-        self._order = 0
-        self._error = error
-        self._draws = [random.Random(seed * 1_000_003 + number) for number in range(workers)]
-        self._factors = [self._drawn(number) for number in range(workers)]
-        self._formed = [-1.0] * workers  # when a worker's next event is due, to make none twice
-        self._said: list[set[int]] = [set() for _ in range(workers)]  # blocks said to be coming
-        self._found = Replayed([0.0] * len(rows), work_ms=[0.0] * workers, busy_ms=[0.0] * workers, skipped=skip)
+    def __init__(self, config: ReplayConfig, policy: Policy, storage: ClusterStorage) -> None:
+        self._config = config
+        self._costs = config.costs
+        self._policy = policy
+        self._workers = [Worker(config.costs, config.tiers, storage) for _ in range(config.workers)]
+        self._reporters = [_Reporter(index, worker, config) for index, worker in enumerate(self._workers)]
+        self._events: list[tuple[float, int, Callable[[float], None]]] = []
+        self._sequence = count()
+        self._unfinished = 0
+        self._result = ReplayResult()
 
-    def run(self, progress: Callable[[int], None] | None = None) -> Replayed:
-        """All requests, to their ends."""
-        rows, found, costs = self._rows, self._found, self._costs
-        for number, worker in enumerate(self.workers):
-            self._push(rows[0].at_ms + costs.heartbeat_ms * number / len(self.workers), _SAMPLE, worker.number, None)
-        position, left, row = 0, len(rows), rows[0]
-        now, arrives = row.at_ms, row.at_ms  # when the next one comes
-        while left:
-            if arrives != _NEVER and (not self._events or arrives <= self._events[0][0]):
-                now = arrives
-                if position == found.skipped:
-                    found.busy_ms = [worker.busy_ms for worker in self.workers]
-                began = perf_counter()
-                chosen = self._policy.choose(position, row, now)
-                found.decision_s.append(perf_counter() - began)
-                found.chosen.append(chosen)
-                self._push(now + costs.hop_ms, _ARRIVE, chosen, Job(position, row, now))
-                position += 1
-                if position < len(rows):
-                    row = rows[position]
-                    arrives = row.at_ms
-                else:
-                    arrives = _NEVER
-                if progress is not None and position % _PROGRESS == 0:
-                    progress(position)
-                continue
-            now, _, kind, number, what = heappop(self._events)
-            if kind == _FORM:
-                if self._formed[number] == now:
-                    self._form(self.workers[number], now)
-            elif kind == _ARRIVE:
-                assert isinstance(what, Job)
-                self.workers[number].arrive(what, now)
-                self._due(self.workers[number])
-            elif kind == _SAMPLE:
-                self._push(now + costs.stale_ms, _HEARD, number, self._sample(self.workers[number], now))
-                self._push(now + costs.heartbeat_ms, _SAMPLE, number, None)
-            elif kind == _HEARD:
-                assert isinstance(what, Sample)
-                self._policy.heard(what, now)
-            else:
-                assert isinstance(what, Job)
-                self._policy.finished(number, what, now)
-                left -= 1
-        if progress is not None:
-            progress(len(rows))
-        found.span_ms = now - rows[0].at_ms
-        found.busy_ms = [worker.busy_ms - before for worker, before in zip(self.workers, found.busy_ms, strict=True)]
-        return found
+    def run(self, requests: Sequence[TraceRequest]) -> ReplayResult:
+        """Replay the requests until all have finished."""
+        for index, request in enumerate(requests):
+            self._schedule(request.arrival_ms, partial(self._route, Job(index, request)))
+        for worker in range(len(self._workers)):
+            stagger_ms = self._costs.heartbeat_ms * worker / len(self._workers)
+            self._schedule(requests[0].arrival_ms + stagger_ms, partial(self._send_report, worker))
+        self._unfinished = len(requests)
+        while self._unfinished:
+            now_ms, _, handler = heappop(self._events)
+            handler(now_ms)
+        self._result.busy_ms = [worker.busy_ms for worker in self._workers]
+        return self._result
 
-    def _push(self, when: float, kind: int, worker: int, what: Job | Sample | None) -> None:
-        self._order += 1
-        heappush(self._events, (when, self._order, kind, worker, what))
+    def _schedule(self, time_ms: float, handler: Callable[[float], None]) -> None:
+        if time_ms < math.inf:
+            heappush(self._events, (time_ms, next(self._sequence), handler))
 
-    def _due(self, worker: Worker) -> None:
-        """The worker's next event, if it is another one than before."""
-        when = worker.next_ms
-        if when != self._formed[worker.number] and when != float("inf"):
-            self._formed[worker.number] = when
-            self._push(when, _FORM, worker.number, None)
+    def _route(self, job: Job, now_ms: float) -> None:
+        if job.index == self._config.warmup_requests:
+            for worker in self._workers:
+                worker.busy_ms = 0.0
+        started_s = perf_counter()
+        chosen = self._policy.choose(job.index, job.request, now_ms)
+        self._result.decision_s.append(perf_counter() - started_s)
+        self._schedule(now_ms + self._costs.network_ms, partial(self._submit, chosen, job))
 
-    def _form(self, worker: Worker, now: float) -> None:
-        self._formed[worker.number] = -1.0
-        for job in worker.form(now):
-            self._ended(worker, job)
-        self._due(worker)
+    def _submit(self, worker: int, job: Job, now_ms: float) -> None:
+        self._workers[worker].submit(job, now_ms)
+        self._reporters[worker].new_jobs.append(job)
+        self._schedule(self._workers[worker].next_step_ms, partial(self._step, worker))
 
-    def _ended(self, worker: Worker, job: Job) -> None:
-        found, costs = self._found, self._costs
-        found.ttft_ms[job.number] = job.first_ms + costs.hop_ms - job.asked_ms
-        self._push(job.ended_ms + costs.hop_ms, _FINISHED, worker.number, job)
-        if job.number < found.skipped:
-            return
-        for tier, tokens in job.hits.items():
-            found.hits[tier] = found.hits.get(tier, 0) + tokens
-        found.prompt_tokens += job.request.input_tokens
-        found.computed_tokens += job.computed
-        found.recomputed_tokens += job.again
-        work = costs.work_ms(job.computed, job.staged, max(1, job.request.output_tokens))
-        found.timeline.append((job.started_ms, worker.number, work))
-        found.work_ms[worker.number] += work
+    def _step(self, worker: int, now_ms: float) -> None:
+        if self._workers[worker].next_step_ms != now_ms:
+            return  # An arrival has rescheduled this step.
+        for job in self._workers[worker].step(now_ms):
+            self._schedule(now_ms + self._costs.network_ms, partial(self._finish, worker, job))
+        self._schedule(self._workers[worker].next_step_ms, partial(self._step, worker))
 
-    def _sample(self, worker: Worker, now: float) -> Sample:
-        if self._error is Error.REDRAWN:
-            self._factors[worker.number] = self._drawn(worker.number)
-        factors, said, tiers = self._factors[worker.number], self._said[worker.number], worker.tiers
-        coming: list[tuple[int, float]] = []
-        for job in worker.arrivals:
-            if job.prefilled_ms < 0:
-                self._coming(worker, job, now, said, coming)
-        worker.arrivals.clear()
-        device = tiers.drain(Local.DEVICE)
-        said.difference_update(device.entered, device.left)
-        return Sample(
-            worker.number,
-            now,
-            worker.queue_ms(now),
-            worker.active,
-            worker.decoding,
-            worker.waiting,
-            device,
-            tiers.drain(Local.RAM),
-            tiers.drain(Local.SSD),
-            tuple(coming),
-            factors,
-        )
+    def _finish(self, worker: int, job: Job, now_ms: float) -> None:
+        self._unfinished -= 1
+        self._policy.on_finished(worker, job, now_ms)
+        if job.index >= self._config.warmup_requests:
+            ttft_ms = job.first_token_ms + self._costs.network_ms - job.request.arrival_ms
+            work_ms = self._costs.work_ms(job.computed_tokens, job.restored_tokens, max(1, job.request.output_tokens))
+            self._result.finished.append(FinishedJob(job, worker, ttft_ms, work_ms))
 
-    def _coming(self, worker: Worker, job: Job, now: float, said: set[int], coming: list[tuple[int, float]]) -> None:
-        """What a job computes that nobody here has or computes yet, and when it is there: with its whole prompt."""
-        request = job.request
-        begins = job.started_ms if job.started_ms >= 0 else now + worker.queue_ms(now)
-        there = begins - now + job.expected * self._costs.prefill_ms
-        for block in request.blocks[job.boundary :]:
-            if block not in said and not worker.tiers.has(Local.DEVICE, block):
-                said.add(block)
-                coming.append((block, there))
-
-    def _drawn(self, number: int) -> Factors:
-        if self._error is Error.NONE:
-            return Factors()
-        draw, most = self._draws[number], self._costs.error
-        return Factors(*(draw.uniform(1 - most, 1 + most) for _ in range(4)))
+    def _send_report(self, worker: int, now_ms: float) -> None:
+        report = self._reporters[worker].report(now_ms)
+        self._schedule(now_ms + self._costs.report_delay_ms, partial(self._policy.on_report, report))
+        self._schedule(now_ms + self._costs.heartbeat_ms, partial(self._send_report, worker))

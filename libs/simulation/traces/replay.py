@@ -1,36 +1,39 @@
-"""One replay by the names of its policy, tier set, load and error; and its figures.
-
-Load is the work that round robin would make, over what the workers could do in the trace's span: arrivals are scaled
-in time until it is the one asked for.
-"""
+"""Run one trace replay under a named policy, scale a trace to a target load, and summarize the result."""
 
 from __future__ import annotations
 
-import gc
 import math
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 
-from libs.simulation.traces import baselines
-from libs.simulation.traces.cluster import Cluster, Replayed
-from libs.simulation.traces.costs import DECLARED, Costs, Error, TierSet
-from libs.simulation.traces.ours import Segue
-from libs.simulation.traces.recorded import Recorded, scaled
-from libs.simulation.traces.routing import Policy
-from libs.simulation.traces.tiers import Directory
+from libs.simulation.traces.cache import ClusterStorage
+from libs.simulation.traces.cluster import Cluster, ReplayConfig, ReplayResult
+from libs.simulation.traces.costs import ReportError, TierSet
+from libs.simulation.traces.policies import baselines
+from libs.simulation.traces.policies.base import Policy
+from libs.simulation.traces.policies.segue import SeguePolicy
+from libs.simulation.traces.trace_file import TraceRequest, scale_time
 
-POLICIES = ("segue", "round-robin", "least-loaded", "longest-prefix", "cache-aware", "weighted")
-BASELINES = POLICIES[1:]
-OBLIVIOUS = ("round-robin", "longest-prefix", "cache-aware", "weighted")
-"""Those that look at no cost, and so do not care how costs are off."""
+_LOAD_TOLERANCE = 0.005
+_MAX_LOAD_ITERATIONS = 6
 
-_SETTLED = 0.005  # share by which a load may miss what was asked for
-_TRIES = 6
+
+class PolicyName(StrEnum):
+    """The routing policies that can be replayed."""
+
+    SEGUE = "segue"
+    ROUND_ROBIN = "round-robin"
+    LEAST_LOADED = "least-loaded"
+    LONGEST_PREFIX = "longest-prefix"
+    CACHE_AWARE = "cache-aware"
+    WEIGHTED = "weighted"
 
 
 @dataclass(frozen=True)
-class Figures:
-    """What a run is reported by. `hit_by_tier`: share of the prompt tokens."""
+class Summary:
+    """Statistics of one replay. The first four are TTFT in ms; `hit_by_tier` holds shares of all prompt tokens."""
 
     mean: float
     p50: float
@@ -43,104 +46,76 @@ class Figures:
     decisions_per_s: float
 
 
-@dataclass(frozen=True)
-class Setting:
-    """What one run is of."""
+def replay(requests: Sequence[TraceRequest], config: ReplayConfig) -> ReplayResult:
+    """Replay requests on a new, empty cluster.
 
-    policy: str
-    tiers: TierSet
-    error: Error
-    seed: int
-    workers: int = 8
-    costs: Costs = DECLARED
-    skip: int = 0  # requests that count for nothing yet: a policy learns from them
+    Raises:
+        ValueError: If the policy name is unknown.
+    """
+    storage = ClusterStorage()
+    return Cluster(config, _make_policy(config, storage), storage).run(requests)
 
 
-def made(setting: Setting, directory: Directory) -> Policy:
-    """The policy, anew. Raises ValueError for an unknown name."""
-    workers, seed, costs = setting.workers, setting.seed, setting.costs
-    match setting.policy:
-        case "segue":
-            return Segue(workers, seed, costs, setting.tiers, directory)
-        case "round-robin":
-            return baselines.RoundRobin(workers)
-        case "least-loaded":
-            return baselines.LeastLoaded(workers, seed, costs)
-        case "longest-prefix":
-            return baselines.LongestPrefix(workers, seed)
-        case "cache-aware":
-            return baselines.CacheAware(workers, seed)
-        case "weighted":
-            return baselines.WeightedOverlap(workers, seed)
-    raise ValueError(f"no policy is called {setting.policy!r}: there are {', '.join(POLICIES)}")
+def scale_to_load(requests: Sequence[TraceRequest], load: float, tiers: TierSet, workers: int) -> list[TraceRequest]:
+    """Stretch or compress a trace until round robin uses the share `load` of the workers' capacity.
 
-
-def run(
-    rows: Sequence[Recorded],
-    setting: Setting,
-    progress: Callable[[int], None] | None = None,
-    policy: Policy | None = None,
-) -> Replayed:
-    """Replays the rows as they are. `policy`: another than the setting names. No garbage is collected meanwhile."""
-    directory = Directory()
-    chosen = policy or made(setting, directory)
-    cluster = Cluster(
-        rows,
-        chosen,
-        setting.workers,
-        setting.tiers,
-        setting.costs,
-        setting.error,
-        setting.seed,
-        directory,
-        setting.skip,
-    )
-    # A replay makes no cycles; looking for some among its millions of values would take longer than all else.
-    collected = gc.isenabled()
-    gc.disable()
-    try:
-        return cluster.run(progress)
-    finally:
-        if collected:
-            gc.enable()
-
-
-def loaded(rows: Sequence[Recorded], rho: float, tiers: TierSet, workers: int, costs: Costs = DECLARED) -> float:
-    """The factor of the trace's times at which round robin's work is this share of what the workers could do."""
-    setting = Setting("round-robin", tiers, Error.NONE, 0, workers, costs)
-    span = max(1.0, rows[-1].at_ms - rows[0].at_ms)
+    This takes several replays, because the amount of work depends on cache hits and those depend on timing.
+    """
+    config = ReplayConfig(PolicyName.ROUND_ROBIN, tiers, ReportError.NONE, seed=0, workers=workers)
+    duration_ms = max(1.0, requests[-1].arrival_ms - requests[0].arrival_ms)
     factor = 1.0
-    for _ in range(_TRIES):
-        found = sum(run(scaled(rows, factor), setting).work_ms) / (workers * span * factor)
-        if abs(found / rho - 1) <= _SETTLED:
+    for _ in range(_MAX_LOAD_ITERATIONS):
+        work_ms = sum(finished.work_ms for finished in replay(scale_time(requests, factor), config).finished)
+        actual = work_ms / (workers * duration_ms * factor)
+        if abs(actual / load - 1) <= _LOAD_TOLERANCE:
             break
-        factor *= found / rho
-    return factor
+        factor *= actual / load
+    return scale_time(requests, factor)
 
 
-def figures(found: Replayed) -> Figures:
-    """Of one run."""
-    ordered = sorted(found.ttft_ms[found.skipped :])
-    deciding = sum(found.decision_s)
-    return Figures(
-        mean=sum(ordered) / len(ordered),
-        p50=quantile(ordered, 0.5),
-        p90=quantile(ordered, 0.9),
-        p99=quantile(ordered, 0.99),
-        hit_by_tier={tier: tokens / found.prompt_tokens for tier, tokens in sorted(found.hits.items())},
-        recomputed_tokens=found.recomputed_tokens,
-        max_over_mean_busy=spread(found.busy_ms),
-        max_over_mean_work=spread(found.work_ms),
-        decisions_per_s=len(found.decision_s) / deciding if deciding else math.inf,
+def summarize(result: ReplayResult) -> Summary:
+    """Reduce a replay to its statistics."""
+    ttfts_ms = sorted(finished.ttft_ms for finished in result.finished)
+    prompt_tokens = sum(finished.job.request.input_tokens for finished in result.finished)
+    hits: Counter[str] = Counter()
+    work_ms = [0.0] * len(result.busy_ms)
+    for finished in result.finished:
+        hits.update(finished.job.hits)
+        work_ms[finished.worker] += finished.work_ms
+    return Summary(
+        mean=sum(ttfts_ms) / len(ttfts_ms),
+        p50=_quantile(ttfts_ms, 0.5),
+        p90=_quantile(ttfts_ms, 0.9),
+        p99=_quantile(ttfts_ms, 0.99),
+        hit_by_tier={tier: tokens / prompt_tokens for tier, tokens in sorted(hits.items())},
+        recomputed_tokens=sum(finished.job.recomputed_tokens for finished in result.finished),
+        max_over_mean_busy=max_over_mean(result.busy_ms),
+        max_over_mean_work=max_over_mean(work_ms),
+        decisions_per_s=len(result.decision_s) / max(sum(result.decision_s), 1e-9),
     )
 
 
-def quantile(ordered: Sequence[float], share: float) -> float:
-    """Nearest rank."""
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
-
-
-def spread(values: Sequence[float]) -> float:
-    """Largest over mean."""
+def max_over_mean(values: Sequence[float]) -> float:
+    """Measure imbalance: 1 if all values are equal, `len(values)` if one of them has everything."""
     total = sum(values)
     return max(values) * len(values) / total if total else 1.0
+
+
+def _quantile(ordered: Sequence[float], share: float) -> float:
+    return ordered[math.ceil(share * len(ordered)) - 1]
+
+
+def _make_policy(config: ReplayConfig, storage: ClusterStorage) -> Policy:
+    match PolicyName(config.policy):
+        case PolicyName.SEGUE:
+            return SeguePolicy(config.workers, config.seed, config.costs, config.tiers, storage)
+        case PolicyName.ROUND_ROBIN:
+            return baselines.RoundRobin(config.workers)
+        case PolicyName.LEAST_LOADED:
+            return baselines.LeastLoaded(config.workers, config.seed, config.costs)
+        case PolicyName.LONGEST_PREFIX:
+            return baselines.LongestPrefix(config.workers, config.seed)
+        case PolicyName.CACHE_AWARE:
+            return baselines.CacheAware(config.workers, config.seed)
+        case PolicyName.WEIGHTED:
+            return baselines.WeightedOverlap(config.workers, config.seed)

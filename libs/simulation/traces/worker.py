@@ -1,290 +1,279 @@
-"""One simulated worker: lanes, iterations, restores, by declared costs.
+"""A simulated worker with continuous batching, chunked prefill and a tiered KV cache.
 
-A job arrives, plans its restore (the boundary with the least predicted time to first token, by true costs, the same
-under every policy) and loads it beside the device. Once a lane is free and the load is done it starts: what it has is
-staged, the rest is prefilled, at most `budget_tokens` of an iteration, first come first served. Then it decodes, one
-token an iteration; the first token ends its first decode iteration. What a job computed is in every tier when its
-prefill ends. Iterations without prompt tokens are taken together as one span, up to the next change.
+When a job arrives, the worker chooses the fastest prefix to load, using its true costs. Loads run beside the device
+and do not slow each other. Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the
+device and the rest of the prompt is prefilled, first come first served. The job then decodes one token per step.
 
-Loads do not slow one another down, and a job holds its lane from its start to its last token.
+To keep replays fast, consecutive decode-only steps are simulated as one *decode run* that lasts until the batch can
+change.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, nsmallest
 
+from libs.simulation.traces.cache import ClusterStorage, TieredCache
 from libs.simulation.traces.costs import Costs, TierSet, Transfer
-from libs.simulation.traces.recorded import Recorded
-from libs.simulation.traces.tiers import Directory, Local, Tiers
+from libs.simulation.traces.trace_file import TraceRequest
 
-_NEVER = math.inf
-SOURCES = ("ram", "ssd", "peer", "object")
+_EPSILON = 1e-9
 
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """One request at one worker. Times in ms; -1 = not yet."""
+    """One request on one worker. `index` is its position in the trace. Timestamps are -1 until they are reached."""
 
-    number: int
-    request: Recorded
-    asked_ms: float
+    index: int
+    request: TraceRequest
     arrived_ms: float = -1.0
-    ready_ms: float = -1.0
+    loaded_ms: float = -1.0
     started_ms: float = -1.0
     prefilled_ms: float = -1.0
-    first_ms: float = -1.0
-    ended_ms: float = -1.0
-    boundary: int = 0  # blocks that will be resident or loaded
-    resident: int = 0  # blocks in device pages when the load was planned
-    sources: bytes = b""  # of each block from `resident` to `boundary`: its place in SOURCES
+    first_token_ms: float = -1.0
+    finished_ms: float = -1.0
+
+    # The load that was planned on arrival.
+    resident_blocks: int = 0
+    sources: list[str] = field(default_factory=list)  # The tier of each block after the resident ones.
     load_ms: float = 0.0
-    staged: int = 0  # tokens restored to the device
-    expected: int = 0  # prompt tokens to compute, as planned
-    computed: int = 0  # and as it came
-    again: int = 0  # of them, in blocks that somebody had computed before
-    left: int = 0  # of them, to compute yet
-    ends_at: int = 0  # the worker's decode count with its last token
-    hits: dict[str, int] = field(default_factory=dict)  # tokens by tier
+
+    # What happened when the job started; the cache may have changed since it arrived.
+    hits: Counter[str] = field(default_factory=Counter)  # Cached tokens by tier.
+    restored_tokens: int = 0
+    computed_tokens: int = 0
+    recomputed_tokens: int = 0  # Computed tokens that some worker had computed before.
+    remaining_tokens: int = 0  # Prompt tokens not yet scheduled.
+
+    @property
+    def planned_blocks(self) -> int:
+        """The number of leading blocks that were resident or chosen for loading on arrival."""
+        return self.resident_blocks + len(self.sources)
+
+    @property
+    def planned_prefill_tokens(self) -> int:
+        """The tokens to prefill according to the plan."""
+        return self.request.input_tokens - self.request.prefix_tokens(self.planned_blocks)
+
+    @property
+    def planned_restore_tokens(self) -> int:
+        """The tokens to copy to the device according to the plan."""
+        return self.request.prefix_tokens(self.planned_blocks) - self.request.prefix_tokens(self.resident_blocks)
 
 
 class Worker:
-    """See the module. `form` at `next_ms`, `arrive` whenever a job does."""
+    """The caller passes jobs to `submit` and calls `step` whenever its clock reaches `next_step_ms`."""
 
-    def __init__(self, number: int, costs: Costs, tiers: TierSet, directory: Directory) -> None:
-        self.number, self.costs, self.tier_set = number, costs, tiers
-        self.directory = directory
-        self.tiers = Tiers(number, costs, directory if tiers.peers else None)
-        self.next_ms = _NEVER
-        self.busy_ms = 0.0  # of the device
-        self.arrivals: list[Job] = []  # since they were last reported
-        self._others = ~(1 << number)
+    def __init__(self, costs: Costs, tiers: TierSet, storage: ClusterStorage) -> None:
+        self.cache = TieredCache(costs)
+        storage.caches.append(self.cache)
+        self.next_step_ms = math.inf
+        self.busy_ms = 0.0
+        self._costs = costs
+        self._tiers = tiers
+        self._storage = storage
         self._waiting: list[Job] = []
         self._prefilling: list[Job] = []
-        self._lanes: list[tuple[int, int, Job]] = []  # heap by the count at which they end
-        self._fresh: list[Job] = []  # lanes without a token yet
-        self._count = 0  # decode iterations
-        self._since = 0.0  # when the current iteration or span began
-        self._each = 0.0  # of a span: ms an iteration; 0 = no span
-        self._decodes = False
-        self._pending = 0  # prompt tokens that jobs here will compute yet
-        self._staging = 0
-
-    # --- what it says ---
-
-    @property
-    def decoding(self) -> int:
-        """Lanes that decode."""
-        return len(self._lanes)
-
-    @property
-    def waiting(self) -> int:
-        """Jobs without a lane."""
-        return len(self._waiting)
+        self._decoding: list[tuple[int, int, Job]] = []  # A heap of (final decode step, job index, job).
+        self._awaiting_first_token: list[Job] = []
+        self._decode_steps = 0
+        self._step_started_ms = 0.0
+        self._in_decode_run = False
+        self._queued_prefill_tokens = 0
+        self._queued_restore_tokens = 0
 
     @property
     def active(self) -> int:
-        """Jobs with a lane."""
-        return len(self._lanes) + len(self._prefilling)
+        """The number of jobs that occupy a lane."""
+        return len(self._decoding) + len(self._prefilling)
 
-    def unstarted(self) -> list[Job]:
-        """Jobs whose prompt is not computed yet."""
-        return [*self._prefilling, *self._waiting]
+    def queue_ms(self, now_ms: float) -> float:
+        """Estimate how long a new job would wait before its prefill starts."""
+        costs = self._costs
+        wait_ms = self._queued_prefill_tokens * self._prefill_ms_per_token()
+        wait_ms += self._queued_restore_tokens * costs.restore_ms_per_token
+        if self._in_decode_run:
+            wait_ms += costs.decode_step_ms - (now_ms - self._step_started_ms) % costs.decode_step_ms
+        elif self.active:
+            wait_ms += max(0.0, self.next_step_ms - now_ms)
+        lanes_short = self.active + len(self._waiting) + 1 - costs.lanes
+        if lanes_short > 0 and self._decoding:
+            final_step, _, _ = nsmallest(lanes_short, self._decoding)[-1]
+            wait_ms += (final_step - self._decode_steps) * costs.decode_step_ms
+        return wait_ms
 
-    def queue_ms(self, now: float) -> float:
-        """How long one more job would wait before its prompt is read."""
-        costs = self.costs
-        per_token = costs.prefill_ms
-        if self._lanes:
-            per_token += costs.decode_ms / costs.budget_tokens
-        wait = self._pending * per_token + self._staging * costs.restore_ms
-        if self._each == 0.0 and not self._idle:
-            wait += max(0.0, self.next_ms - now)
-        elif self._each:
-            wait += self._each - (now - self._since) % self._each
-        ahead = self.active + len(self._waiting) - costs.lanes
-        if ahead >= 0 and self._lanes:
-            ends = nsmallest(min(ahead + 1, len(self._lanes)), self._lanes)
-            wait += (ends[-1][0] - self._count) * costs.decode_ms
-        return wait
-
-    # --- what happens ---
-
-    def arrive(self, job: Job, now: float) -> None:
-        """A job has come; `next_ms` may be sooner afterwards."""
-        job.arrived_ms = now
-        self._plan(job, now)
+    def submit(self, job: Job, now_ms: float) -> None:
+        """Queue a job and start its load. This may bring `next_step_ms` forward."""
+        job.arrived_ms = now_ms
+        self._plan_load(job, now_ms)
         self._waiting.append(job)
-        self._pending += job.expected
-        self._staging += job.request.end(job.boundary) - job.request.end(job.resident)
-        self.arrivals.append(job)
-        if self.next_ms == _NEVER or (not self._decodes and self._each == 0.0 and self._idle):
-            self.next_ms = min(self.next_ms, max(now, job.ready_ms))
-        elif self._each:
-            self.next_ms = min(self.next_ms, self._boundary(max(now, job.ready_ms)))
+        self._queued_prefill_tokens += job.planned_prefill_tokens
+        self._queued_restore_tokens += job.planned_restore_tokens
+        if not self.active:
+            self.next_step_ms = min(self.next_step_ms, job.loaded_ms)
+        elif self._in_decode_run:
+            self._end_decode_run_at(job.loaded_ms)
 
-    @property
-    def _idle(self) -> bool:
-        return not self._lanes and not self._prefilling
+    def step(self, now_ms: float) -> list[Job]:
+        """Complete the current step or decode run, schedule the next one, and return the jobs that finished."""
+        costs = self._costs
+        finished = self._complete_step(now_ms)
+        prefill_tokens, restore_tokens = self._schedule_prefill(now_ms)
+        self._step_started_ms = now_ms
+        self._in_decode_run = bool(self._decoding) and not self._prefilling
+        if not self.active:
+            self.next_step_ms = min((job.loaded_ms for job in self._waiting), default=math.inf)
+            return finished
 
-    def _boundary(self, at: float) -> float:
-        """The end of the span's iteration that runs at a time."""
-        return self._since + max(1, math.ceil((at - self._since) / self._each - 1e-9)) * self._each
-
-    def form(self, now: float) -> list[Job]:
-        """The current iteration ends and the next one begins. Returns the jobs that ended."""
-        ended = self._end(now)
-        costs = self.costs
-        self._since, self._each, self._decodes = now, 0.0, False
-        budget, staged = costs.budget_tokens, 0
-        for job in self._prefilling:
-            taken = min(job.left, budget)
-            job.left -= taken
-            budget -= taken
-        while budget and self._waiting and self.active < costs.lanes:
-            started = self._next(now)
-            if started is None:
-                break
-            # Its wait ends with the first of its own tokens: those of others come before it in the iteration.
-            before = (costs.budget_tokens - budget) * costs.prefill_ms
-            staged += self._start(started, now, now + before)
-            taken = min(started.left, budget)
-            started.left -= taken
-            budget -= taken
-            self._prefilling.append(started)
-        tokens = costs.budget_tokens - budget
-        self._pending -= tokens
-        if not tokens and not staged:
-            self._read(now)  # whoever had everything may decode at once
-        self._decodes = bool(self._lanes)
-        took = costs.prefill_ms * tokens + costs.restore_ms * staged + (costs.decode_ms if self._decodes else 0.0)
-        if took == 0.0:
-            self.next_ms = min((job.ready_ms for job in self._waiting), default=_NEVER)
-            return ended
-        for job in self._fresh:
-            job.first_ms = now + took
-        self._fresh.clear()
-        self.next_ms = now + took
-        if not tokens and not staged:
-            self._each = took
-            iterations = self._lanes[0][0] - self._count
-            self.next_ms = now + iterations * took
+        step_ms = costs.prefill_ms_per_token * prefill_tokens + costs.restore_ms_per_token * restore_tokens
+        if self._decoding:
+            step_ms += costs.decode_step_ms
+        self.next_step_ms = now_ms + step_ms
+        for job in self._awaiting_first_token:
+            job.first_token_ms = self.next_step_ms
+        self._awaiting_first_token.clear()
+        if self._in_decode_run:
+            final_step, _, _ = self._decoding[0]
+            self.next_step_ms = now_ms + (final_step - self._decode_steps) * step_ms
             if self._waiting and self.active < costs.lanes:
-                ready = min(job.ready_ms for job in self._waiting)
-                self.next_ms = min(self.next_ms, self._boundary(ready))
-        return ended
+                self._end_decode_run_at(min(job.loaded_ms for job in self._waiting))
+        return finished
 
-    def _end(self, now: float) -> list[Job]:
-        self.busy_ms += (now - self._since) if self._decodes or self._prefilling else 0.0
-        if self._decodes:
-            self._count += max(1, round((now - self._since) / self._each)) if self._each else 1
-        ended = []
-        while self._lanes and self._lanes[0][0] <= self._count:
-            job = heappop(self._lanes)[2]
-            job.ended_ms = now
-            ended.append(job)
-        self._read(now)
-        return ended
+    def _end_decode_run_at(self, time_ms: float) -> None:
+        """Cut the decode run short after the step that is running at `time_ms`."""
+        step_ms = self._costs.decode_step_ms
+        steps = max(1, math.ceil((time_ms - self._step_started_ms) / step_ms - _EPSILON))
+        self.next_step_ms = min(self.next_step_ms, self._step_started_ms + steps * step_ms)
 
-    def _read(self, now: float) -> None:
-        """Prompts that are computed: their jobs decode from now on, and their blocks are there."""
-        done = [job for job in self._prefilling if job.left == 0]
-        if not done:
-            return
-        self._prefilling = [job for job in self._prefilling if job.left]
-        for job in done:
-            job.prefilled_ms = now
-            blocks = job.request.blocks
-            self.tiers.use(blocks)
-            self.directory.computed.update(blocks)
-            if self.tier_set.store:
-                for block in blocks:
-                    self.directory.stored.setdefault(block, now + self.costs.store_after_ms)
-            job.ends_at = self._count + max(1, job.request.output_tokens)
-            heappush(self._lanes, (job.ends_at, job.number, job))
-            self._fresh.append(job)
+    def _complete_step(self, now_ms: float) -> list[Job]:
+        elapsed_ms = now_ms - self._step_started_ms
+        if self.active:
+            self.busy_ms += elapsed_ms
+        if self._decoding:
+            self._decode_steps += max(1, round(elapsed_ms / self._costs.decode_step_ms)) if self._in_decode_run else 1
+        finished = []
+        while self._decoding and self._decoding[0][0] <= self._decode_steps:
+            _, _, job = heappop(self._decoding)
+            job.finished_ms = now_ms
+            finished.append(job)
+        for job in self._prefilling:
+            if not job.remaining_tokens:
+                self._start_decoding(job, now_ms)
+        self._prefilling = [job for job in self._prefilling if job.remaining_tokens]
+        return finished
 
-    def _next(self, now: float) -> Job | None:
-        """The first job that may start."""
+    def _start_decoding(self, job: Job, now_ms: float) -> None:
+        job.prefilled_ms = now_ms
+        blocks = job.request.blocks
+        self.cache.touch(blocks)
+        self._storage.computed.update(blocks)
+        if self._tiers.has_object_store:
+            for block in blocks:
+                self._storage.uploaded_ms.setdefault(block, now_ms + self._costs.upload_delay_ms)
+        heappush(self._decoding, (self._decode_steps + max(1, job.request.output_tokens), job.index, job))
+        self._awaiting_first_token.append(job)
+
+    def _schedule_prefill(self, now_ms: float) -> tuple[int, int]:
+        """Fill the next step's token budget. Return the tokens that it prefills and restores."""
+        budget = self._costs.max_num_batched_tokens
+        prefill_tokens = restore_tokens = 0
+        unfinished = iter(list(self._prefilling))
+        while prefill_tokens < budget:
+            job = next(unfinished, None)
+            if job is None:
+                job = self._pop_startable(now_ms)
+                if job is None:
+                    break
+                # Other jobs' tokens earlier in the same step count as this job's queue time.
+                self._start_prefill(job, now_ms + prefill_tokens * self._costs.prefill_ms_per_token)
+                restore_tokens += job.restored_tokens
+            tokens = min(job.remaining_tokens, budget - prefill_tokens)
+            job.remaining_tokens -= tokens
+            prefill_tokens += tokens
+        self._queued_prefill_tokens -= prefill_tokens
+        return prefill_tokens, restore_tokens
+
+    def _pop_startable(self, now_ms: float) -> Job | None:
+        """Take the first job whose load is done, or else one whose prefix has reached the device through another."""
+        if self.active >= self._costs.lanes:
+            return None
         for index, job in enumerate(self._waiting):
-            if job.ready_ms <= now + 1e-9:
+            if job.loaded_ms <= now_ms + _EPSILON:
                 return self._waiting.pop(index)
         for index, job in enumerate(self._waiting):
-            # Somebody else has computed it meanwhile.
-            if self.tiers.prefix(job.request.blocks) >= job.boundary:
+            if self.cache.device.matched_blocks(job.request.blocks) >= job.planned_blocks:
                 return self._waiting.pop(index)
         return None
 
-    def _start(self, job: Job, now: float, begins: float) -> int:
-        """Returns the tokens staged."""
+    def _start_prefill(self, job: Job, started_ms: float) -> None:
         request = job.request
-        job.started_ms = begins
-        planned = request.end(job.boundary) - request.end(job.resident)
-        resident = self.tiers.prefix(request.blocks)
-        held = max(resident, job.boundary)
-        if resident < job.resident:  # evicted since: what is gone is computed again
-            held = resident
-        job.hits = {"device": request.end(resident)}
-        job.staged = request.end(held) - request.end(resident)
-        for position in range(resident, held):
-            source = SOURCES[job.sources[position - job.resident]]
-            tokens = request.end(position + 1) - request.end(position)
-            job.hits[source] = job.hits.get(source, 0) + tokens
-        if held > resident:
-            self.tiers.use(request.blocks[:held])
-        job.left = job.computed = request.input_tokens - request.end(held)
-        computed = self.directory.computed
-        for position in range(held, len(request.blocks)):
-            if request.blocks[position] not in computed:
+        job.started_ms = started_ms
+        resident = self.cache.device.matched_blocks(request.blocks)
+        # If part of the resident prefix was evicted meanwhile, the loaded blocks no longer connect to it.
+        cached = resident if resident < job.resident_blocks else max(resident, job.planned_blocks)
+        job.hits["device"] = request.prefix_tokens(resident)
+        for position in range(resident, cached):
+            job.hits[job.sources[position - job.resident_blocks]] += _block_tokens(request, position)
+        if cached > resident:
+            self.cache.touch(request.blocks[:cached])
+        job.restored_tokens = request.prefix_tokens(cached) - request.prefix_tokens(resident)
+        job.remaining_tokens = job.computed_tokens = request.input_tokens - request.prefix_tokens(cached)
+        for position in range(cached, len(request.blocks)):
+            if request.blocks[position] not in self._storage.computed:
                 break
-            job.again += request.end(position + 1) - request.end(position)
-        self._pending += job.computed - job.expected
-        self._staging -= planned
-        return job.staged
+            job.recomputed_tokens += _block_tokens(request, position)
+        self._queued_prefill_tokens += job.computed_tokens - job.planned_prefill_tokens
+        self._queued_restore_tokens -= job.planned_restore_tokens
+        self._prefilling.append(job)
 
-    def _plan(self, job: Job, now: float) -> None:
-        """Which blocks are loaded, and from where."""
-        request, costs = job.request, self.costs
-        blocks, queue = request.blocks, self.queue_ms(now)
-        resident = self.tiers.prefix(blocks)
-        per_token = costs.prefill_ms + (costs.decode_ms / costs.budget_tokens if self._lanes else 0.0)
-        end = start = request.end(resident)
-        best, best_ms, best_load = resident, queue + (request.input_tokens - end) * per_token, 0.0
-        sources = bytearray()
-        load, used = 0.0, 0
-        for position in range(resident, len(blocks)):
-            source, transfer = self._source(blocks[position], now)
-            if source < 0:
+    def _plan_load(self, job: Job, now_ms: float) -> None:
+        """Choose how many blocks to load. This is independent of the router's code, so that it favors no policy."""
+        request, queue_ms, prefill_rate = job.request, self.queue_ms(now_ms), self._prefill_ms_per_token()
+        job.resident_blocks = self.cache.device.matched_blocks(request.blocks)
+        resident_tokens = request.prefix_tokens(job.resident_blocks)
+        best_ms = queue_ms + (request.input_tokens - resident_tokens) * prefill_rate
+        sources: list[str] = []
+        best_count, load_ms = 0, 0.0
+        for position in range(job.resident_blocks, len(request.blocks)):
+            source = self._nearest_source(request.blocks[position], now_ms)
+            if source is None:
                 break
-            after = request.end(position + 1)
-            load += (after - end) * transfer.per_token_ms
-            if not used >> source & 1:
-                used |= 1 << source
-                load += transfer.latency_ms
-            end = after
-            sources.append(source)
-            cost = max(queue, load) + (end - start) * costs.restore_ms + (request.input_tokens - end) * per_token
-            if cost < best_ms:
-                best, best_ms, best_load = position + 1, cost, load
-        job.resident, job.boundary, job.sources = resident, best, bytes(sources[: best - resident])
-        job.load_ms, job.ready_ms = best_load, now + best_load
-        job.expected = request.input_tokens - request.end(best)
+            tier, transfer = source
+            load_ms += _block_tokens(request, position) * transfer.per_token_ms
+            if tier not in sources:
+                load_ms += transfer.latency_ms
+            sources.append(tier)
+            cached = request.prefix_tokens(position + 1)
+            restore_ms = (cached - resident_tokens) * self._costs.restore_ms_per_token
+            total_ms = max(queue_ms, load_ms) + restore_ms + (request.input_tokens - cached) * prefill_rate
+            if total_ms < best_ms:
+                best_ms, best_count, job.load_ms = total_ms, len(sources), load_ms
+        job.sources = sources[:best_count]
+        job.loaded_ms = now_ms + job.load_ms
 
-    def _source(self, block: int, now: float) -> tuple[int, Transfer]:
-        costs = self.costs
-        if self.tiers.has(Local.RAM, block):
-            return 0, costs.ram
-        if self.tiers.has(Local.SSD, block):
-            return 1, costs.ssd
-        if self.tier_set.peers:
-            for tier, transfer in ((Local.RAM, costs.ram), (Local.SSD, costs.ssd)):
-                if self.directory.holders[tier].get(block, 0) & self._others:
-                    return 2, _plus(transfer, costs.peer)
-        if self.tier_set.store and self.directory.stored.get(block, _NEVER) <= now:
-            return 3, costs.store
-        return -1, costs.ram
+    def _nearest_source(self, block: int, now_ms: float) -> tuple[str, Transfer] | None:
+        costs = self._costs
+        if block in self.cache.ram:
+            return "ram", costs.ram
+        if block in self.cache.ssd:
+            return "ssd", costs.ssd
+        if self._tiers.has_peers:
+            if any(block in cache.ram for cache in self._storage.caches):
+                return "peer", costs.ram + costs.peer
+            if any(block in cache.ssd for cache in self._storage.caches):
+                return "peer", costs.ssd + costs.peer
+        if self._storage.uploaded_ms.get(block, math.inf) <= now_ms:
+            return "object", costs.object_store
+        return None
+
+    def _prefill_ms_per_token(self) -> float:
+        """Return the prefill rate, including the decode work that shares each step."""
+        costs = self._costs
+        decode_ms = costs.decode_step_ms / costs.max_num_batched_tokens if self._decoding else 0.0
+        return costs.prefill_ms_per_token + decode_ms
 
 
-def _plus(one: Transfer, other: Transfer) -> Transfer:
-    return Transfer(one.per_token_ms + other.per_token_ms, one.latency_ms + other.latency_ms)
+def _block_tokens(request: TraceRequest, position: int) -> int:
+    return request.prefix_tokens(position + 1) - request.prefix_tokens(position)

@@ -10,7 +10,7 @@ from libs.contracts.segue.v1 import catalog_pb2, common_pb2, router_pb2, worker_
 from libs.controller.catalog_facts import Endpoint
 from libs.controller.discovery import Registry, WorkerRecord
 from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.planner import Variant
+from libs.controller.routing.match import Variant
 from libs.controller.wire.convert import to_proto
 from services.router.catalog.endpoint_map import EndpointMap
 from services.router.clock import now_ms

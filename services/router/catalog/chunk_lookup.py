@@ -17,7 +17,7 @@ from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import GenerationRequest
 from libs.controller.routing.fact_cache import FactCache
-from libs.controller.routing.planner import Variant
+from libs.controller.routing.match import Variant
 from libs.controller.wire.convert import from_proto
 from libs.service.logs import get_logger
 from services.router.clock import Spawn, now_ms

@@ -12,9 +12,9 @@ from libs.contracts.segue.v1 import router_pb2
 from libs.pool.policy import PoolPolicy
 from libs.service.errors import ServiceError
 from libs.service.logs import get_logger
+from services.router.no_coverage import NoCoverageHandler
 from services.router.pool.status import policy_to_strings, status_to_proto
 from services.router.pool.worker_pool import WorkerPool
-from services.router.uncovered import Uncovered
 from services.router.workers.monitor import WorkerMonitor
 
 log = get_logger(__name__)
@@ -41,7 +41,7 @@ class InvalidPolicyError(ServiceError):
 class PoolAdmin:
     """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
 
-    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: Uncovered) -> None:
+    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: NoCoverageHandler) -> None:
         self._pool = workers.pool
         self._monitor = monitor
         self._uncovered = uncovered
@@ -67,7 +67,7 @@ class PoolAdmin:
         log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
         self._monitor.update_routable(self._pool)
-        self._uncovered.changed()
+        self._uncovered.reevaluate()
         writers = self._pool.status().pool.writers
         routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
@@ -91,7 +91,7 @@ class PoolAdmin:
             log.info("pool policy changed by operator", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
             self._monitor.update_routable(self._pool)
-            self._uncovered.changed()
+            self._uncovered.reevaluate()
         return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
 
 

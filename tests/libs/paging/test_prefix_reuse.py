@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from libs.continuation.chain import root
 from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
-from libs.controller.routing.coverage import covered
 from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.planner import make_variant, plan_request
+from libs.controller.routing.match import make_variant
+from libs.controller.routing.planner import can_skip_lookup, plan_request
 from libs.paging import residency
 from libs.paging.admission import Wanted
 from libs.paging.pool import PagePool
 from libs.paging.route import Continuation
 from libs.paging.sizing import GroupSpec, PageSizes
-from tests.libs.controller.world import MODEL, SALT, a_request, heartbeat, observe
+from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
 from tests.libs.paging.pool_device import Device, key, prefix_marks
 
 
@@ -57,7 +57,7 @@ class Worker:
         return observe(Fleet(), heartbeat("holder", resident=resident, prefill=prefill), *others)
 
     def routed(self, prompt: tuple[int, ...], salt: str = SALT) -> Candidate:
-        request = replace(a_request(len(prompt), name=f"r{len(prompt)}"), tokens=prompt, tenant_salt=salt)
+        request = replace(make_request(len(prompt), name=f"r{len(prompt)}"), tokens=prompt, tenant_salt=salt)
         return plan_request(request, [make_variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
 
 
@@ -124,8 +124,8 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
 
 
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
-    worker, request = Worker(), a_request(208)
+    worker, request = Worker(), make_request(208)
     worker.generate(ids(20) + ids(100, 5_000))
-    assert not covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert not can_skip_lookup(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
-    assert covered(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert can_skip_lookup(request, make_variant(MODEL, request), worker.fleet(), 0.0)

@@ -150,8 +150,8 @@ def test_request_is_held_until_its_prefix_is_reported() -> None:
     driver.feed(events.PrefixesReported("a", 1, ("ab",)))
     replans = driver.all(effects.PlanRequested)[-2:]
     assert [effect.held for effect in replans] == [
-        HeldPrefix("ab", 2_048, 2, 1_700.0),
-        HeldPrefix("ab", 2_048, 3, 1_700.0),
+        HeldPrefix("ab", 2_048, 1_700.0),
+        HeldPrefix("ab", 2_048, 1_700.0),
     ]
     assert not driver.machine.awaited_prefixes and driver.machine.held == 0
     deliver_plan(driver, "r1", "c")

@@ -317,7 +317,7 @@ def test_attempt_limit_resets_after_progress() -> None:
         (ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
         (ObstacleKind.NO_WORKER, None),
         (ObstacleKind.NO_CAPACITY, None),
-        (ObstacleKind.CATALOG_AWAY, None),
+        (ObstacleKind.CATALOG_UNAVAILABLE, None),
     ],
 )
 def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind, code: StatusCode | None) -> None:
@@ -571,21 +571,18 @@ def test_request_whose_offer_crashes_workers_is_quarantined() -> None:
     assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.FAILED_PRECONDITION
 
 
-def test_offer_carries_the_uncalibrated_queue_time() -> None:
-    """Given the calibrated value, a worker that overestimates its queue would decline every offer."""
+def test_offer_measurement_and_record_carry_the_prediction() -> None:
     driver = Driver()
     driver.submit(request("r"))
     plan_request = driver.last(effects.PlanRequested)
-    corrected = replace(candidate_on("a"), queue_ms=500.0)
-    driver.feed(
-        events.Planned(plan_request.request_id, plan_request.plan_id, Plan((RankedCandidate(corrected, (), 1_000.0),)))
-    )
-    assert driver.offer.candidate == replace(corrected, queue_ms=1_000.0)
+    predicted = replace(candidate_on("a"), queue_ms=500.0)
+    driver.feed(events.Planned(plan_request.request_id, plan_request.plan_id, Plan((RankedCandidate(predicted),))))
+    assert driver.offer.candidate == predicted
     driver.reply()
     driver.delta(1, 2, 3, 4, index=0)
     driver.result(4)
-    assert driver.last(AttemptMeasured).candidate == corrected, "calibration needs the calibrated prediction"
-    assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == corrected
+    assert driver.last(AttemptMeasured).candidate == predicted
+    assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == predicted
 
 
 def test_route_dropped_just_before_a_crash_counts_as_a_loss() -> None:

@@ -47,7 +47,7 @@ def told(index: PrefixIndex, journal: MemoryJournal, version: int | None) -> int
 def agrees(index: PrefixIndex, memory: RamTier) -> bool:
     here = {(key.hash, key.group) for key in memory.objects()}
     return all(
-        index.in_memory("w", pair[0].key.hash, name) is ((pair[0].key.hash, name) in here)
+        ("w" in index.in_ram(pair[0].key.hash, name)) is ((pair[0].key.hash, name) in here)
         for pair in MADE
         for name in NAMES
     )

@@ -1,0 +1,89 @@
+"""Switch off one routing mechanism at a time and measure the effect in the simulators (docs/routing.md, "Ablation").
+
+Calibration is measured by trace replay. Burst handling is measured on the fault simulator's `new-system-prompt`
+scenario. All times are simulated, so the results do not depend on the machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from unittest.mock import patch
+
+from benchmarks.support.report import spread, write_report
+from cli.sim.files import load
+from libs.controller.routing import calibration, planner
+from libs.controller.routing.bursts import BurstPolicy
+from libs.controller.routing.calibration import OverheadEstimator
+from libs.controller.routing.plan import TieBreak
+from libs.simulation.metrics import collect_metrics
+from libs.simulation.traces.cluster import ReplayConfig
+from libs.simulation.traces.comparison import Grid, warmup_requests
+from libs.simulation.traces.costs import ReportError, TierSet
+from libs.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
+from libs.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
+from libs.simulation.world import World
+
+CALIBRATION: dict[str, AbstractContextManager[object]] = {
+    "complete": nullcontext(),
+    "no smoothing": patch.object(calibration, "REPORT_WEIGHT", 1.0),
+    "no correction": patch.object(calibration, "CORRECTION_BOUNDS", (1.0, 1.0)),
+    "no snapping": patch.object(calibration, "SNAP_TOLERANCE", 0.0),
+    "no overhead": patch.object(OverheadEstimator, "learn", lambda *_: None),
+}
+BURSTS: dict[str, AbstractContextManager[object]] = {
+    "complete": nullcontext(),
+    "no agreement": patch.object(
+        planner, "initial_tiebreak", lambda _match, held, *_: TieBreak(held.prefix if held else "")
+    ),
+    "no hold": patch.object(BurstPolicy, "hold", lambda *_: None),
+    "no spread": patch.object(BurstPolicy, "spread", lambda *_: None),
+    "no extra leader": patch.object(BurstPolicy, "_extra_leader", lambda *_: None),
+}
+
+
+def measure_trace(requests: Sequence[TraceRequest], error: ReportError, seeds: int) -> dict[str, object]:
+    """Replay a trace on local tiers and return mean TTFT and imbalance."""
+    warmup = warmup_requests(error, len(requests))
+    runs = [
+        summarize(replay(requests, ReplayConfig(PolicyName.SEGUE, TierSet.LOCAL, error, seed, warmup_requests=warmup)))
+        for seed in range(seeds)
+    ]
+    return {
+        "mean_ttft_ms": spread(run.mean for run in runs),
+        "max_over_mean_work": spread(run.max_over_mean_work for run in runs),
+    }
+
+
+def measure_burst(gap_ms: float) -> dict[str, object]:
+    """Run the burst scenario with this much extra time between arrivals."""
+    schedule = load("new-system-prompt")
+    requests = tuple(replace(spec, at_ms=spec.at_ms + index * gap_ms) for index, spec in enumerate(schedule.requests))
+    world = World(replace(schedule, requests=requests))
+    metrics = collect_metrics(world, world.run())
+    return {name: metrics[name] for name in ("computed.system", "served.max_over_mean", "ttft.mean_ms")}
+
+
+def main() -> None:
+    """Run all ablations and write the report."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--requests", type=int, default=1_000)
+    parser.add_argument("--load", type=float, default=0.6)
+    parser.add_argument("--seeds", type=int, default=3)
+    args = parser.parse_args()
+    requests = read_trace(BUNDLED_TRACES / "dynamo_mooncake_trace_1000.jsonl", args.requests)
+    requests = scale_to_load(requests, args.load, TierSet.LOCAL, workers=8)
+    traces, bursts = {}, {}
+    for name, ablation in CALIBRATION.items():
+        with ablation:
+            traces[name] = {error.value: measure_trace(requests, error, args.seeds) for error in Grid.errors}
+    for name, ablation in BURSTS.items():
+        with ablation:
+            bursts[name] = {"simultaneous": measure_burst(0.0), "50 ms apart": measure_burst(50.0)}
+    write_report("routing_ablation", {"calibration": traces, "bursts": bursts})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""Parsing of filter values, and rendering of records as JSON and as tables."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cli.decisions import tables
+from cli.decisions.records import parse_reason, parse_time, to_json
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import common_pb2
+from tests.cli.decisions.support import random_record
+
+
+def test_a_reason_is_an_outcome_or_a_decline_reason() -> None:
+    assert parse_reason("worker-lost") == (pb.ATTEMPT_OUTCOME_WORKER_LOST, 0)
+    assert parse_reason("QUEUE_FULL") == (0, common_pb2.DECLINE_REASON_QUEUE_FULL)
+    assert parse_reason("") == (0, 0)
+
+
+def test_a_time_is_an_age_or_an_iso_timestamp() -> None:
+    assert [parse_time(text, 10**7) for text in ("", "90s", "1.5h")] == [0, 9_910_000, 4_600_000]
+    assert parse_time("2026-01-31T12:00:00+00:00", 0) == 1_769_860_800_000
+
+
+def test_enum_values_from_a_newer_version_are_shown_as_unknown() -> None:
+    record: Any = random_record(0)
+    record.ranked[0].tier = record.attempts[0].outcome = 99
+    document = to_json(record)
+    assert document["ranked"][0]["tier"] == document["attempts"][0]["outcome"] == "unknown"
+
+
+def test_tables_fit_80_columns_without_cutting_anything(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    record = random_record(0, avoid=("w1",))
+    record.request_id, record.held_ms = "req-" + "5f" * 16, 12.0
+    record.attempts[0].detail = "[/not markup]"
+    for candidate in record.ranked:
+        candidate.worker = "segue-worker-12"
+    record.ranked[-1].queue_ms = record.ranked[-1].ttft_ms = 12_345.0
+    tables.print_list([record])
+    tables.print_decision(record)
+    text = capsys.readouterr().out
+    assert max(map(len, text.splitlines())) <= 80 and "…" not in text
+    assert text.count(record.request_id) == 2 and "[/not markup]" in text
+    assert text.count("segue-worker-12") == 1 + len(record.attempts) + len(record.ranked)
+    assert all(f"{candidate.ttft_ms:.1f}" in text for candidate in record.ranked)

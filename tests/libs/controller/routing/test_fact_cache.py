@@ -1,0 +1,36 @@
+"""Eviction and staleness in the cache of catalog entries."""
+
+from __future__ import annotations
+
+from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.routing.fact_cache import FactCache
+from libs.controller.routing.knobs import FactKnobs
+
+
+def entries(hashes: str) -> tuple[Node, ...]:
+    return tuple(Node(Chunk(chunk_hash, "parent", 0, 256)) for chunk_hash in hashes)
+
+
+def test_the_least_recently_used_entry_is_evicted() -> None:
+    cache = FactCache(FactKnobs(nodes=3))
+    cache.put("f", entries("abc"), 0)
+    assert cache.known("f", ["a", "b", "missing", "c"], 0).nodes == entries("ab")
+    assert cache.known("other", ["a"], 0).nodes == ()
+    cache.put("f", entries("d"), 0)
+    assert cache.node("f", "c") is None and len(cache) == 3
+    cache.forget("f", ["a"])
+    assert cache.node("f", "a") is None
+
+
+def test_an_entry_is_stale_after_the_replica_ttl() -> None:
+    cache = FactCache(FactKnobs(replica_ttl_ms=100))
+    cache.put("f", entries("a"), 0)
+    assert not cache.known("f", ["a"], 99).stale and cache.known("f", ["a"], 100).stale
+    cache.put("f", entries("a"), 100)
+    assert not cache.known("f", ["a"], 150).stale
+
+
+def test_a_size_of_zero_disables_the_cache() -> None:
+    cache = FactCache(FactKnobs(nodes=0))
+    cache.put("f", entries("a"), 0)
+    assert len(cache) == 0

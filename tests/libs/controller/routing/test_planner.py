@@ -1,0 +1,101 @@
+"""The routing pipeline as a whole: page-level matches, model variants, determinism and the lookup fast path."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from libs.continuation import chain as chains
+from libs.controller.protocol import Load, PrefillCost, Resident, Tier
+from libs.controller.routing.fleet import Fleet
+from libs.controller.routing.match import make_variant
+from libs.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from tests.libs.controller.routing.support import (
+    MODEL,
+    SALT,
+    best_of,
+    heartbeat,
+    make_request,
+    observe,
+    plan_for,
+    random_case,
+)
+from tests.support.hash_seeds import outputs_with_hash_seeds
+
+REQUEST = make_request(700)
+
+
+def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
+    chain = chains.plan(chains.root(MODEL.fingerprint, SALT), REQUEST.tokens[:tokens])
+    return Resident(chain.nodes[-1].hash, tokens, tier, MODEL.fingerprint)
+
+
+def skips_lookup(resident: Resident, avoid: Sequence[str] = (), **changes: Any) -> bool:
+    fleet = observe(Fleet(), heartbeat("w0", resident=(resident,), **changes), heartbeat("w1"))
+    return can_skip_lookup(REQUEST, make_variant(MODEL, REQUEST), fleet, 0.0, avoid)
+
+
+def plans_digest() -> str:
+    return hashlib.sha256(repr([random_case(seed).plan() for seed in range(30)]).encode()).hexdigest()
+
+
+def test_a_match_extends_into_the_next_chunk_page_by_page() -> None:
+    holder = heartbeat("w0", resident=(prefix_of(32), prefix_of(256), prefix_of(336)))
+    best = best_of(plan_for(observe(Fleet(), holder, heartbeat("w1")), REQUEST))
+    assert (best.worker, best.cached_tokens, best.needed_pages) == ("w0", 336, 45 - 21)
+
+
+def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
+    fast = (PrefillCost(8_192, 0.005),)
+    fleet = observe(Fleet(), *(heartbeat(f"w{index}", prefill=fast) for index in range(100)))
+    observe(fleet, heartbeat("holder", prefill=fast, resident=(prefix_of(16),)))
+    assert {best_of(plan_for(fleet, make_request(700, name))).worker for name in "abcde"} == {"holder"}
+
+
+def test_all_variants_of_a_model_compete() -> None:
+    other = replace(MODEL, fingerprint="ef" * 32)
+    fleet = observe(Fleet(), heartbeat("busy", load=Load(500.0)), heartbeat("idle", models=(other.fingerprint,)))
+    plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, 0.0)
+    assert [option.candidate.fingerprint for option in plan.ranked] == [other.fingerprint, MODEL.fingerprint]
+
+
+def test_plans_do_not_depend_on_the_order_of_heartbeats() -> None:
+    for seed in range(20):
+        case = random_case(seed, workers=seed + 1)
+        assert replace(case, heartbeats=case.heartbeats[::-1]).plan() == case.plan()
+
+
+@pytest.mark.slow
+def test_plans_do_not_depend_on_pythons_hash_seed() -> None:
+    code = "from tests.libs.controller.routing.test_planner import plans_digest; print(plans_digest())"
+    assert outputs_with_hash_seeds(code, ("0", "77")) == {plans_digest()}
+
+
+@pytest.mark.parametrize(("tokens", "skips"), [(256, False), (512, True), (528, True), (688, True)])
+def test_the_lookup_is_skipped_if_less_than_a_chunk_is_uncached(tokens: int, skips: bool) -> None:
+    assert skips_lookup(prefix_of(tokens)) is skips
+
+
+def test_only_a_gpu_hit_on_an_available_worker_skips_the_lookup() -> None:
+    assert skips_lookup(prefix_of(688), load=Load(queue_ms=49.0))
+    assert not skips_lookup(prefix_of(688), load=Load(queue_ms=51.0))
+    assert not skips_lookup(prefix_of(688, Tier.RAM))
+    assert not skips_lookup(prefix_of(688), draining=True)
+    assert not skips_lookup(prefix_of(688), avoid=["w0"])
+
+
+@pytest.mark.parametrize("length", [2, 17, 40, 300])
+def test_a_short_uncached_prompt_is_still_looked_up(length: int) -> None:
+    request = make_request(length)
+    assert not can_skip_lookup(request, make_variant(MODEL, request), observe(Fleet(), heartbeat("w")), 0.0)
+
+
+def test_a_plan_is_reduced_to_gpu_hits_only_if_one_of_them_wins() -> None:
+    fleet = observe(Fleet(), heartbeat("w0", resident=(prefix_of(512),)), heartbeat("w1"))
+    reduced = gpu_only_plan(REQUEST, plan_for(fleet, REQUEST), ())
+    assert reduced is not None and reduced.partial and len(reduced.ranked) == 1
+    assert gpu_only_plan(REQUEST, plan_for(fleet, REQUEST, avoid=["w0"]), ["w0"]) is None

@@ -1,0 +1,66 @@
+"""The prefix index follows heartbeats exactly and keeps no history."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from libs.controller.protocol import Gone, Resident, Tier
+from libs.controller.routing.prefix_index import PrefixIndex
+from tests.libs.controller.routing.support import heartbeat
+
+PREFIXES = {"p": 256, "q": 512, "r": 528, "s": 528, "t": 16}
+OPERATIONS = st.tuples(
+    st.sampled_from(["add", "add", "drop", "snapshot"]),
+    st.sampled_from("abc"),
+    st.sampled_from(list(PREFIXES)),
+    st.sampled_from([Tier.GPU, Tier.RAM, Tier.INFLIGHT]),
+)
+
+
+@given(st.lists(OPERATIONS, max_size=60))
+def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, str, Tier]]) -> None:
+    index = PrefixIndex()
+    expected: set[tuple[str, str, Tier]] = set()
+    for operation, worker, prefix, tier in operations:
+        if operation == "drop":
+            index.drop(worker, Gone(prefix, tier))
+            expected.discard((worker, prefix, tier))
+            continue
+        resident = Resident(prefix, PREFIXES[prefix], tier, "f")
+        index.apply(heartbeat(worker, resident=(resident,)), 0.0, reset=operation == "snapshot")
+        if operation == "snapshot":
+            expected = {entry for entry in expected if entry[0] != worker}
+        expected.add((worker, prefix, tier))
+        if tier is Tier.GPU:
+            expected.discard((worker, prefix, Tier.INFLIGHT))
+
+    actual = {
+        (worker, prefix, tier)
+        for prefix in PREFIXES
+        for worker, tiers in index.holders(prefix).items()
+        for tier in tiers
+    }
+    assert actual == expected
+    assert len(index) == len({prefix for _, prefix, _ in expected})
+    assert index.count("a") == len({prefix for worker, prefix, _ in expected if worker == "a"})
+    assert set(index.tail_ends) == {PREFIXES[prefix] for _, prefix, _ in expected} - {256, 512}
+
+
+def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
+    index = PrefixIndex()
+    index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.GPU, "f"),), gone=(Gone("p", Tier.GPU),)), 0, False)
+    assert "w" in index.in_gpu("p")
+
+
+def test_tiers_that_the_catalog_tracks_are_ignored() -> None:
+    index = PrefixIndex()
+    index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.SSD, "f"),), gone=(Gone("q", Tier.SSD),)), 0, False)
+    assert len(index) == 0
+
+
+def test_ram_is_tracked_per_layer_group() -> None:
+    index = PrefixIndex()
+    for groups, expected in [(("x",), ["x"]), ((), ["x", "y"]), (("y",), ["y"])]:
+        index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.RAM, "f", groups=groups),)), 0.0, reset=False)
+        assert [group for group in "xy" if "w" in index.in_ram("p", group)] == expected
