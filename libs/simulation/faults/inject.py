@@ -61,6 +61,8 @@ def _inject_chunk_fault(cluster: Cluster, fault: Fault) -> bool:
         for location in (*cluster.workers, OBJECT_STORE):
             storage.catalog.withdraw(chunk_hash, location)
             storage.delete(location, chunk_hash)
+        for ram in storage.ram.values():
+            ram.pop(chunk_hash, None)
     return True
 
 

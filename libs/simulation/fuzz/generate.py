@@ -28,7 +28,7 @@ _WEIGHTS: dict[FaultKind, int] = {
     FaultKind.SLOW: 4,
     FaultKind.LOSE_CHUNK: 2,
     FaultKind.CORRUPT: 2,
-    FaultKind.COLLECT: 2,
+    FaultKind.COLLECT: 5,
     FaultKind.CATALOG_OUTAGE: 2,
     FaultKind.CANCEL: 6,
     FaultKind.CANCEL_BY_ID: 1,
@@ -65,6 +65,9 @@ def generate(seed: int) -> Schedule:
     unsorted += [
         replace(_stray_event(rng, settings), at_ms=_busy_time(rng, requests)) for _ in range(rng.randint(6, 14))
     ]
+    if burst and rng.random() < 0.3:
+        # Prefill takes longer than predicted, so requests that wait for it run into their timers and deadlines.
+        unsorted += [Fault(0.0, FaultKind.SLOW, worker.name, "prefill", 1_000.0, n=4) for worker in settings.workers]
     faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
     return Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
 
@@ -177,7 +180,9 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
         case FaultKind.DUPLICATE:
             return Fault(at_ms, kind, *pair, duration_ms=round(rng.uniform(100, 1_500)), n=rng.randint(1, 3))
         case FaultKind.LOSE_TUNNEL:
-            return Fault(at_ms, kind, router, worker, duration_ms=rng.choice((0.0, 5.0, 200.0)), n=selector)
+            return Fault(
+                _busy_time(rng, requests), kind, router, worker, duration_ms=rng.choice((0.0, 5.0, 200.0)), n=selector
+            )
         case FaultKind.CRASH:
             target = router if rng.random() < 0.3 else worker
             return Fault(at_ms, kind, target, duration_ms=round(rng.uniform(10, 800)))
@@ -209,7 +214,7 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
         case FaultKind.WAKE:
             return Fault(at_ms, kind, router, n=rng.randint(1, 3))
         case FaultKind.COLLECT:
-            return Fault(at_ms, kind, n=selector)
+            return Fault(round(request.at_ms + 8, 1), kind, n=selector)  # Just after the request's catalog lookup.
         case _:
             return Fault(at_ms, kind, router, n=selector)
 

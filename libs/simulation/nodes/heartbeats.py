@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 
 from libs.controller.protocol import DecodeCost, Gone, Heartbeat, Load, PrefillCost, Resident, Tier, TierCost
 from libs.simulation.core.schedule import WorkerSpec
@@ -54,6 +55,7 @@ class HeartbeatStream:
         )
 
 
+@lru_cache(maxsize=64)
 def _tier_costs(spec: WorkerSpec) -> tuple[TierCost, ...]:
     ms_per_token = {Tier.RAM: spec.ram_ms, Tier.SSD: spec.ssd_ms, Tier.PEER: spec.peer_ms, Tier.OBJECT: spec.object_ms}
     reads = [TierCost(tier, TIER_LATENCY_MS, BYTES_PER_TOKEN / max(1e-6, ms)) for tier, ms in ms_per_token.items()]
