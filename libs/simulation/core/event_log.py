@@ -33,7 +33,7 @@ def _format(value: object) -> str:
     if isinstance(value, tuple):
         if len(value) > _MAX_TOKENS_SHOWN and all(isinstance(part, int) for part in value):
             return f"[{len(value)}: {value[0]}, {value[1]}, … {value[-1]}]"
-        return f"[{', '.join(map(value, value))}]"
+        return f"[{', '.join(map(_format, value))}]"
     if isinstance(value, str):
         return value if len(value) <= 16 else f"{value[:12]}…"
     return f"{value:.3f}".rstrip("0").rstrip(".") if isinstance(value, float) else str(value)

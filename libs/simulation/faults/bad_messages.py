@@ -6,6 +6,7 @@ message. Each function returns False if the node is not in a state to which the 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from libs.controller.protocol import (
@@ -41,8 +42,15 @@ UNUSED_ID = 1_000_000
 def send_to_router(router: RouterNode, selector: int) -> bool:
     """Inject one bad message into a router."""
     # Each injector is weighted by the number of different messages it has.
-    injectors = [_bad_attempt_message] * 13 + [_bad_plan] * 4 + [_bad_heartbeat] * 3
-    injectors += [_redundant_tunnel_events, _tunnel_to_old_epoch, _bad_bytes, _understated_usage]
+    injectors: list[Callable[[RouterNode, int], bool]] = [
+        *[_bad_attempt_message] * 13,
+        *[_bad_plan] * 4,
+        *[_bad_heartbeat] * 3,
+        _redundant_tunnel_events,
+        _tunnel_to_old_epoch,
+        _bad_bytes,
+        _understated_usage,
+    ]
     selector, index = divmod(selector, len(injectors))
     return bool(router.tunnels) and injectors[index](router, selector)
 
