@@ -57,6 +57,3 @@ class PromptQuarantine:
             del self._crashes[prompt]
             return 0.0
         return remaining if count >= self._max_crashes else 0.0
-
-    def __len__(self) -> int:
-        return len(self._crashes)

@@ -19,14 +19,6 @@ class EventQueue:
         self._serial = 0
         self._heap: list[tuple[float, int, Action, tuple[object, ...]]] = []
 
-    def __len__(self) -> int:
-        return len(self._heap)
-
-    @property
-    def next_ms(self) -> float:
-        """The time of the next action, or infinity if the queue is empty."""
-        return self._heap[0][0] if self._heap else float("inf")
-
     def at(self, time_ms: float, action: Action, *arguments: object) -> None:
         """Schedule `action(*arguments)` for `time_ms`, or for now if that time has passed."""
         self._serial += 1

@@ -247,3 +247,21 @@ def test_heartbeat_updates_a_prefix_when_it_is_fetchable_or_abandoned() -> None:
         == ("ab",)
     )
     assert updated_prefixes(Heartbeat("a", 1, 1), ()) == ()
+
+
+def test_request_fails_when_too_many_wait_for_an_offer_slot() -> None:
+    driver = Driver(RouterKnobs(max_inflight_offers=1, max_queue_size=1))
+    for name in ("offered", "held", "rejected"):
+        submit_all(driver, name)
+        deliver_plan(driver, name, "a")
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery)
+    assert (final.request_id, final.code) == ("rejected", StatusCode.RESOURCE_EXHAUSTED)
+
+
+def test_request_is_offered_when_too_many_wait_for_a_prefix() -> None:
+    driver = Driver(RouterKnobs(max_queue_size=1))
+    for name in ("held", "offered"):
+        submit_all(driver, name)
+        deliver_plan(driver, name, "c", hold=HOLD)
+    assert offered_ids(driver) == ["offered"] and driver.machine.held == 1

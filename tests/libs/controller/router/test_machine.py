@@ -626,3 +626,15 @@ def test_duplicate_attempt_number_is_retried_with_the_next() -> None:
     driver.plan(candidate_on("a"), candidate_on("b"))
     driver.reply(False, DeclineReason.DUPLICATE)
     assert (driver.worker_of(driver.offer), driver.offer.assignment.attempt) == ("a", 2)
+
+
+def test_queued_request_fails_when_its_prompt_is_quarantined() -> None:
+    driver = Driver()
+    driver.submit(request("crasher"))
+    driver.plan(candidate_on("a"), candidate_on("b"))
+    enqueue(driver, "same prompt")
+    for _ in range(2):
+        driver.reply()
+        driver.lose()
+    final = driver.last(effects.Deliver).delivery
+    assert isinstance(final, ErrorDelivery) and final.request_id == "same prompt" and "quarantined" in final.message
