@@ -72,10 +72,10 @@ async def test_generation_swaps_alter_no_stream(
             # A stream that has just reached its stop string is not resumed.
             stoppable = sum("stop" in stream.fields for stream in workload.streams)
             assert resumed_streams > 0 and closed_routes - stoppable <= resumes <= closed_routes
-            assert removals["at-once"] >= len(busy_tunnels)
+            assert removals["evicted"] >= len(busy_tunnels)
         else:
             assert busy_tunnels & {writer.id for writer in committed.writers if writer.contour == "draining"}
-            assert (closed_routes, resumes, resumed_streams, removals["at-once"]) == (0, 0, 0, 0)
+            assert (closed_routes, resumes, resumed_streams, removals["evicted"]) == (0, 0, 0, 0)
             assert removals["emptied"] >= len(busy_tunnels)
 
 
