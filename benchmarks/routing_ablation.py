@@ -57,10 +57,14 @@ def measure_trace(requests: Sequence[TraceRequest], error: ReportError, seeds: i
     }
 
 
-def measure_burst(gap_ms: float) -> dict[str, object]:
-    """Run the burst scenario with this much extra time between arrivals."""
+def measure_burst(gap_ms: float, slow_fetch: bool = False) -> dict[str, object]:
+    """Run the burst scenario with this much extra time between arrivals. `slow_fetch` also uses only one router."""
     schedule = load("new-system-prompt")
     requests = tuple(replace(spec, at_ms=spec.at_ms + index * gap_ms) for index, spec in enumerate(schedule.requests))
+    if slow_fetch:
+        workers = tuple(replace(worker, peer_ms=5.0, object_ms=5.0) for worker in schedule.settings.workers)
+        schedule = replace(schedule, settings=replace(schedule.settings, workers=workers))
+        requests = tuple(replace(spec, router=0) for spec in requests)
     world = World(replace(schedule, requests=requests))
     metrics = collect_metrics(world, world.run())
     return {name: metrics[name] for name in ("computed.system", "served.max_over_mean", "ttft.mean_ms")}
@@ -81,7 +85,10 @@ def main() -> None:
             traces[name] = {error.value: measure_trace(requests, error, args.seeds) for error in Grid.errors}
     for name, ablation in BURSTS.items():
         with ablation:
-            bursts[name] = {"simultaneous": measure_burst(0.0), "50 ms apart": measure_burst(50.0)}
+            bursts[name] = {
+                "simultaneous": measure_burst(0.0),
+                "staggered, slow fetch": measure_burst(50.0, slow_fetch=True),
+            }
     write_report("routing_ablation", {"calibration": traces, "bursts": bursts})
 
 

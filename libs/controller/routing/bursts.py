@@ -128,10 +128,12 @@ class BurstPolicy:
         return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
 
     def _extra_leader(self, burst: Burst, tokens: int, window_ms: float) -> Candidate | None:
-        """Return an idle worker that should prefill the prefix again because too few have it or can fetch it."""
+        """Return an idle worker that should prefill the prefix again because too few have it and fetching is slow."""
         best, chunks = self.ranked[0], self.match.variant.chain.chunks
         if tokens > max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0):
             return None  # The request continues its own conversation, which the rest of the burst does not share.
+        if self._is_worth_fetching(tokens, [self.fleet.views()[best.worker].heartbeat]):
+            return None
         serving = {
             candidate.worker
             for candidate in self.ranked
