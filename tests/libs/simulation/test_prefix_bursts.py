@@ -32,6 +32,7 @@ def leaders() -> list[str]:
     return [str(metrics[f"request.q{index}.workers"]) for index in range(2)]
 
 
+@pytest.mark.slow
 def test_two_workers_prefill_and_heartbeats_release_the_held_requests() -> None:
     metrics = simulate(load("new-system-prompt"))
     assert metrics["computed.system"] == 2 and metrics["restored.PEER"]

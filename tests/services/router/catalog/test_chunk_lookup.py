@@ -166,7 +166,8 @@ async def test_stale_entries_are_refetched_and_deleted_ones_evicted() -> None:
         gone = list(harness.catalog.chunks)[1]
         del harness.catalog.chunks[gone]
         cache = harness.router.lookups.cache
-        cache._nodes = {key: (node, fetched_ms - 60_000) for key, (node, fetched_ms) in cache._nodes.items()}
+        for (fingerprint, _), (node, fetched_ms) in list(cache._entries.items()):
+            cache.put(fingerprint, [node], fetched_ms - 60_000)
         job = await run_request(harness, PROMPT[:513])
         assert job.offer.candidate.cached_tokens == 256
         assert harness.catalog.lookups[-1].start == 0 and len(cache) == 1
