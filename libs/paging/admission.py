@@ -1,306 +1,341 @@
-"""How an assignment gets its pages: what it begins with, what it needs, what must go for it. All or nothing.
+"""Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
 
-Works on the pool's books under the pool's lock; `pool` says why a reservation suffices.
+If an idle route (a cached token sequence) ends exactly where the request's cached prefix ends, the request extends it
+in place. Otherwise the request *branches*: a new route shares the prefix's full pages and copies a partial last page.
+
+An admitted request never runs out of pages, so there is no preemption. Sliding windows need one extra rule for that.
+A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
+The branch therefore reserves *replacement* pages and hands them to the running request.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Sequence
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from libs.continuation.chain import node_hash
 from libs.continuation.errors import IdentityError
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId
-from libs.paging.books import Books
+from libs.paging.accounting import PageAccounting
 from libs.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
-from libs.paging.eviction import EvictionLog, EvictionReason, ReturnCost, ranked
-from libs.paging.ranges import CheckpointRange
-from libs.paging.residency import Match
-from libs.paging.route import UNMAPPED, Continuation, Reservation, Route
-
-# Overflow is harmless: the checkpointer also notices an eviction when it tries to lease the pages.
-_MAX_EVICTED_RANGES = 4_096
+from libs.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
+from libs.paging.prefix_cache import Match
+from libs.paging.route import Namespace, Reservation, Route
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """What an offer asks the pool for.
+class AllocationRequest:
+    """A request for KV cache pages.
 
-    `max_new`: generation budget, at least 1. `resident`: tokens that must be resident or under computation already
-    (PrefixGoneError otherwise). `chain`: nodes to restore, contiguous; used as far as it connects to what is resident.
+    Attributes:
+        namespace: The model and tenant.
+        tokens: The prompt.
+        max_new_tokens: The longest possible output.
+        min_cached_tokens: The prefix length that must already be cached or in another admitted request's prompt.
+        chain: Consecutive stored chunks that could be restored.
     """
 
-    of: Continuation
+    namespace: Namespace
     tokens: tuple[int, ...]
-    max_new: int
-    resident: int = 0
+    max_new_tokens: int
+    min_cached_tokens: int = 0
     chain: tuple[Node, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Reserved:
-    """`resident`: computed tokens the assignment begins with; `restore`: the nodes worth restoring behind them."""
+class Allocation:
+    """The length of an admitted request's cached prefix, and the stored chunks that would extend it."""
 
-    resident: int
-    restore: tuple[Node, ...]
+    cached_tokens: int
+    chunks_to_restore: tuple[Node, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Awaited:
-    """A boundary an assignment waits for, its hash, and who is on the way to it, the first of several."""
+class PendingPrefix:
+    """A prefix of `end` tokens that an earlier request, the `leader`, is about to compute or restore."""
 
     leader: AssignmentId
     hash: str
-    boundary: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Victim:
+    """A whole route to evict or, if `group_id` is set, only that layer group's out-of-window pages."""
+
+    route: Route
+    reason: EvictionReason
+    group_id: int | None = None
 
 
 class Admission:
-    """Routes and reservations are the pool's own; nobody else adds to them."""
+    """Creates reservations and chooses the prefix that they start from. The caller holds the page pool's lock."""
 
-    def __init__(
-        self,
-        books: Books,
-        routes: dict[int, Route],
-        reservations: dict[AssignmentId, Reservation],
-        log: EvictionLog,
-        cost: ReturnCost,
-    ) -> None:
-        self._books, self._routes, self._reservations = books, routes, reservations
-        self._log, self._cost = log, cost
-        self._groups, self._sizes = books.groups, books.sizes
-        self._next_route = 1
-        self.evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
+    def __init__(self, accounting: PageAccounting, reload_cost: ReloadCostFunction) -> None:
+        self._accounting = accounting
+        self._reload_cost = reload_cost
+        self._groups = accounting.groups
+        self._sizes = accounting.sizes
+        self._prefix_cache = accounting.prefix_cache
 
-    def admit(self, key: AssignmentId, wanted: Wanted, hashes: list[str], now: float) -> Reserved:
-        """See PagePool.reserve."""
-        if key in self._reservations:
-            raise PageStateError("pool", -1, f"{key} reserves twice")
-        self.seal_all()
-        match = self._books.index.find(wanted.of.root, wanted.tokens, hashes, len(wanted.tokens) - 1)
-        found = match.boundary if match else 0
-        if wanted.resident > max(found, self._computing(hashes)):
-            raise PrefixGoneError(wanted.resident, found)
-        match, restore = self._connect(wanted, hashes, match)
+    # --- Reserving ---
+
+    def admit(
+        self, assignment: AssignmentId, request: AllocationRequest, chunk_hashes: list[str], now_s: float
+    ) -> Allocation:
+        """Reserve pages for a request whose full chunks have the given hashes.
+
+        Raises:
+            ReservationError: If the request does not fit or its expected prefix is gone. Nothing changes in that case.
+        """
+        if assignment in self._accounting.reservations:
+            raise PageStateError(f"{assignment} already has a reservation")
+        match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
+        cached_tokens = match.end if match else 0
+        if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
+            raise PrefixGoneError(request.min_cached_tokens, cached_tokens)
+        match, chunks = self._choose_restore(request, chunk_hashes, match)
         while True:
             try:
-                return Reserved(self._reserve(key, wanted, hashes, match, now), restore)
+                return Allocation(self._reserve(assignment, request, chunk_hashes, match, now_s), chunks)
             except InsufficientPagesError:
-                if match is None or not (partial := match.boundary % self._sizes.page):
+                if match is None or not (partial_tokens := match.end % self._sizes.page):
                     raise
-                # Copying a partial page keeps its whole source route resident. Recompute that page instead.
-                match = self._books.index.find(wanted.of.root, wanted.tokens, hashes, match.boundary - partial)
+                # Copying a partial page protects its whole source route from eviction. Recompute that page instead.
+                limit = match.end - partial_tokens
+                match = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, limit)
 
-    def _reserve(self, key: AssignmentId, wanted: Wanted, hashes: list[str], match: Match | None, now: float) -> int:
+    def _reserve(
+        self,
+        assignment: AssignmentId,
+        request: AllocationRequest,
+        chunk_hashes: list[str],
+        match: Match | None,
+        now_s: float,
+    ) -> int:
         """Reserve the pages after `match` and return its length in tokens. Changes nothing if it raises."""
-        boundary = match.boundary if match else 0
-        claims = match is not None and match.route.holder is None and match.route.end == boundary
-        budget_end = len(wanted.tokens) + max(1, wanted.max_new) - 1
-        owed = [0] * len(self._groups) if match is None or claims else self._books.owed(match)
-        demand = self.demand(match, claims, budget_end, owed)
-        route = match.route if match is not None and claims else self._new_route(wanted, hashes, now)
-        held = Reservation(
-            key, route, budget_end, boundary, claims, [self._first_new(match, claims)] * len(self._groups), []
+        accounting, sizes = self._accounting, self._sizes
+        cached_tokens = match.end if match else 0
+        if match and match.extends_in_place:
+            route, branch, in_place = match.route, None, True
+        else:
+            route, branch, in_place = accounting.create_route(request.namespace, now_s), match, False
+        # A branch needs a page of its own for the copy of a partial page.
+        first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
+        copy_source = branch.route if branch and cached_tokens % sizes.page else None
+        max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1
+        own_pages = [sizes.pages_to_reserve(group.window, first_own_page, max_end) for group in self._groups]
+        replacements = self._count_replacements(branch)
+        needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
+
+        route.reservation = reservation = Reservation(
+            assignment, route, max_end, cached_tokens, in_place, first_own_page
         )
-        copies = not claims and boundary % self._sizes.page > 0
-        route.holder = held
-        if match is not None and not claims and not copies:
+        if branch and not copy_source:
             # Share before evicting, so that one common page does not protect the rest of a long source route.
-            self._books.share(held, match)
+            accounting.share_prefix(reservation, branch)
         try:
-            self._make_room(demand, match.route if match is not None and copies else None, now)
+            self._make_room(needed, copy_source, now_s)
         except InsufficientPagesError:
-            route.holder = None
-            if not claims:
-                self.drop(route, EvictionReason.UNUSED, now)
+            route.reservation = None
+            if not in_place:
+                accounting.evict(route, EvictionReason.UNUSED)
             raise
-        held.spare = [frames.take(count) for frames, count in zip(self._books.frames, demand, strict=True)]
-        route.tokens, route.hashes, route.last_used = list(wanted.tokens), hashes, now
-        self._reservations[key] = held
-        self._books.admit(held)
-        route.may_backfill = True
-        if match is not None and not claims:
-            self._books.pay(match, held.spare, owed)
-            if copies:
-                self._books.share(held, match)
-        self._books.map_full(held)
-        self._books.settle(route)
-        return boundary
 
-    def adopt(self, held: Reservation) -> None:
-        """Swaps what a fresh assignment shares for a longer prefix of another route, if its free pages allow."""
-        route, sizes, books = held.route, self._sizes, self._books
-        self.seal_all()
-        match = books.index.find(route.of.root, route.tokens, route.hashes, len(route.tokens) - 1)
-        if match is None or match.boundary <= route.end or match.route is route:
-            return
-        owed = books.owed(match)
-        if any(count > frames.free for count, frames in zip(owed, books.frames, strict=True)):
-            return
-        books.pay(match, [frames.take(count) for frames, count in zip(books.frames, owed, strict=True)], owed)
-        books.finish_copies(held)
-        first_new = match.boundary // sizes.page
-        for g, (group, frames) in enumerate(zip(self._groups, books.frames, strict=True)):
-            # Everything of its own goes back to spare first: pages it shares go to nobody.
-            own = held.first_new[g]
-            for index, page in enumerate(route.tables[g]):
-                if page != UNMAPPED:
-                    books.unmap(route, g, page, held if index >= own else None)
-            route.tables[g].clear()
-            needed = sizes.demand(group.window, first_new, held.budget_end)
-            while len(held.spare[g]) > needed:
-                frames.give_back(held.spare[g].pop())
-            held.first_new[g] = first_new
-        books.share(held, match)
-        books.map_full(held)
-        books.settle(route)
+        accounting.reservations[assignment] = reservation
+        reservation.spare = accounting.allocate(own_pages)
+        route.tokens, route.chunk_hashes = list(request.tokens), chunk_hashes
+        route.last_used_s, route.may_backfill = now_s, True
+        if branch:
+            self._give_replacements(branch, replacements)
+            if copy_source:
+                accounting.share_prefix(reservation, branch)
+        accounting.map_full_attention_pages(reservation)
+        accounting.sync(route)
+        return cached_tokens
 
-    def awaited(self, held: Reservation, without: Collection[AssignmentId]) -> Awaited | None:
-        """See PagePool.awaits."""
-        route, chunk = held.route, self._sizes.chunk
-        mine = route.hashes[: (len(route.tokens) - 1) // chunk]
-        leader, most, boundary = None, route.end // chunk, 0
-        for key, other in self._reservations.items():
-            if other is held:
+    def _find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
+        """Return the longest cached prefix without the last token, which must be computed to get its logits."""
+        self._accounting.index_all_progress()
+        return self._prefix_cache.find(namespace.root, tokens, chunk_hashes, len(tokens) - 1)
+
+    def _longest_admitted_prefix(self, chunk_hashes: Sequence[str]) -> int:
+        """Return the tokens, in whole chunks, that a prompt shares with any admitted request, computed or not."""
+        routes = (reservation.route for reservation in self._accounting.reservations.values())
+        return max((common_chunks(route.chunk_hashes, chunk_hashes) for route in routes), default=0) * self._sizes.chunk
+
+    def _choose_restore(
+        self, request: AllocationRequest, chunk_hashes: Sequence[str], match: Match | None
+    ) -> tuple[Match | None, tuple[Node, ...]]:
+        """Return the cached prefix to start from, and the chunks to restore after it.
+
+        A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
+        """
+        chain = [node for node in request.chain if node.chunk.end < len(request.tokens)]
+        cached_tokens = match.end if match else 0
+        if not chain or chain[-1].chunk.end <= cached_tokens or not _chain_matches(chain, request.tokens):
+            return match, ()
+        start = self._sizes.chunk_start(cached_tokens)
+        chunks = tuple(node for node in chain if node.chunk.start >= start)
+        if not chunks or chunks[0].chunk.start != start:
+            return match, ()
+        if start == 0:
+            return None, chunks
+        shortened = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, start)
+        return (shortened, chunks) if shortened and shortened.end == start else (match, ())
+
+    def _count_replacements(self, branch: Match | None) -> list[int]:
+        """Return, for each layer group, the pages that a branch must give to the request running on its source."""
+        counts = [0] * len(self._groups)
+        if branch is None or (running := branch.route.reservation) is None:
+            return counts
+        for group_id in self._accounting.window_group_ids:
+            first = max(self._accounting.first_shared_page(branch, group_id), running.first_own_page)
+            shared = self._sizes.num_pages(branch.end) - first
+            to_be_recycled = self._accounting.pages_left_to_map(running, group_id) - len(running.spare[group_id])
+            counts[group_id] = max(0, min(shared, to_be_recycled))
+        return counts
+
+    def _give_replacements(self, branch: Match, counts: Sequence[int]) -> None:
+        if running := branch.route.reservation:
+            for spare, pages in zip(running.spare, self._accounting.allocate(counts), strict=True):
+                spare.extend(pages)
+
+    # --- Evicting ---
+
+    def _make_room(self, needed: Sequence[int], keep: Route | None, now_s: float) -> None:
+        """Evict routes other than `keep` until each layer group has its `needed` pages free."""
+        accounting = self._accounting
+        for victim in self._plan_eviction(needed, keep, now_s):
+            route, group_id = victim.route, victim.group_id
+            if group_id is None:
+                accounting.evict(route, victim.reason)
+            else:
+                discarded = accounting.trim_window(route, group_id, accounting.first_window_page(route, group_id))
+                accounting.evicted_pages[victim.reason] += discarded
+                accounting.sync(route)
+
+    def _plan_eviction(self, needed: Sequence[int], keep: Route | None, now_s: float) -> list[_Victim]:
+        """Simulate evictions until they free enough pages, so that a request that cannot fit evicts nothing."""
+        allocators = self._accounting.allocators
+        missing = [count - allocator.num_free for count, allocator in zip(needed, allocators, strict=True)]
+        if max(missing) <= 0:
+            return []
+        plan: list[_Victim] = []
+        removed_refs: Counter[tuple[int, int]] = Counter()
+        trimmed_to: dict[tuple[Route, int], int] = {}
+        for victim in self._candidates(tuple(missing), keep, now_s):
+            plan.append(victim)
+            for group_id, page in self._pages_of(victim, trimmed_to):
+                removed_refs[group_id, page] += 1
+                allocator = allocators[group_id]
+                if removed_refs[group_id, page] == allocator.refs[page] and not allocator.pins[page]:
+                    missing[group_id] -= 1
+            if max(missing) <= 0:
+                return plan
+        raise InsufficientPagesError(
+            {allocator.group: count for allocator, count in zip(allocators, needed, strict=True)},
+            {allocator.group: allocator.num_free for allocator in allocators},
+            {allocator.group: allocator.num_evictable for allocator in allocators},
+        )
+
+    def _candidates(self, missing: Sequence[int], keep: Route | None, now_s: float) -> Iterator[_Victim]:
+        """Yield the possible evictions in order of preference. Those that lose pending checkpoints come last."""
+        routes = [route for route in self._accounting.routes.values() if route is not keep]
+        idle = eviction_order((route for route in routes if not route.in_use), now_s, self._reload_cost)
+        yield from (_Victim(route, EvictionReason.CAPACITY) for route in idle if not route.pending_checkpoints)
+        short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
+        for route in routes:
+            if route.pending_checkpoints and route.reservation is None and route.lease is None:
+                yield from (_Victim(route, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
+        yield from (_Victim(route, EvictionReason.PRESSURE) for route in idle if route.pending_checkpoints)
+
+    def _pages_of(self, victim: _Victim, trimmed_to: dict[tuple[Route, int], int]) -> Iterator[tuple[int, int]]:
+        """Yield each (group id, page) that an eviction would unmap. `trimmed_to` tracks the plan's earlier trims."""
+        route = victim.route
+        for group_id, table in enumerate(route.tables):
+            start = max(route.first_mapped[group_id], trimmed_to.get((route, group_id), 0))
+            if victim.group_id is None:
+                yield from ((group_id, page) for page in table[start:])
+            elif victim.group_id == group_id:
+                end = trimmed_to[route, group_id] = self._accounting.first_window_page(route, group_id)
+                yield from ((group_id, page) for page in table[start:end])
+
+    # --- Reusing a prefix that is computed after admission ---
+
+    def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
+        """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet."""
+        route, chunk = reservation.route, self._sizes.chunk
+        hashes = route.chunk_hashes[: (len(route.tokens) - 1) // chunk]
+        leader, num_chunks, end = None, route.end // chunk, 0
+        for assignment, earlier in self._accounting.reservations.items():
+            if earlier is reservation or num_chunks >= len(hashes):
                 break
-            if len(other.route.hashes) <= most or len(mine) <= most or other.route.hashes[most] != mine[most]:
-                continue  # goes no farther on this one's way than what is known to be coming
-            count = _common(other.route.hashes, mine)
-            end = self._last_common_page(route, other.route, count * chunk)
-            if other.route.end < end and key not in without:
-                leader, most, boundary = key, count, end
+            other = earlier.route
+            if len(other.chunk_hashes) <= num_chunks or other.chunk_hashes[num_chunks] != hashes[num_chunks]:
+                continue  # It shares no more chunks than the best leader so far.
+            shared_chunks = common_chunks(other.chunk_hashes, hashes)
+            shared_end = self._extend_by_common_pages(route, other, shared_chunks * chunk)
+            if other.end < shared_end and assignment not in ignore:
+                leader, num_chunks, end = assignment, shared_chunks, shared_end
         if leader is None:
             return None
-        self.seal_all()
-        match = self._books.index.find(route.of.root, route.tokens, route.hashes, len(route.tokens) - 1)
-        if match is not None and match.boundary >= boundary:
+        match = self._find_prefix(route.namespace, route.tokens, route.chunk_hashes)
+        if match and match.end >= end:
             return None
-        tail = route.tokens[most * chunk : boundary]
-        return Awaited(leader, node_hash(mine[most - 1], tail) if tail else mine[most - 1], boundary)
+        parent, tail = hashes[num_chunks - 1], route.tokens[num_chunks * chunk : end]
+        return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
 
-    def _last_common_page(self, route: Route, other: Route, end: int) -> int:
+    def switch_to_longer_prefix(self, reservation: Reservation) -> None:
+        """Rebase a request that has not started onto a longer cached prefix, if that needs no eviction."""
+        accounting, route = self._accounting, reservation.route
+        match = self._find_prefix(route.namespace, route.tokens, route.chunk_hashes)
+        if match is None or match.end <= route.end or match.route is route:
+            return
+        replacements = self._count_replacements(match)
+        if any(count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)):
+            return
+        self._give_replacements(match, replacements)
+        accounting.finish_copies(reservation)
+        first_own_page = match.end // self._sizes.page
+        for group_id, group in enumerate(self._groups):
+            # The request's own pages become spares again. The pages that it only shared do not.
+            accounting.truncate(route, group_id, reservation.first_own_page, recycle_to=reservation)
+            accounting.truncate(route, group_id, 0)
+            needed = self._sizes.pages_to_reserve(group.window, first_own_page, reservation.max_end)
+            accounting.free_spares(reservation, group_id, keep=needed)
+        reservation.first_own_page = first_own_page
+        accounting.share_prefix(reservation, match)
+        accounting.map_full_attention_pages(reservation)
+        accounting.sync(route)
+
+    def _extend_by_common_pages(self, route: Route, other: Route, end: int) -> int:
         """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `route`."""
         page = self._sizes.page
         while end + page < len(route.tokens) and route.tokens[end : end + page] == other.tokens[end : end + page]:
             end += page
         return end
 
-    def demand(self, match: Match | None, claims: bool, budget_end: int, owed: Sequence[int]) -> list[int]:
-        """New pages by group. A branch that leaves its match inside a page needs that page anew: copy-on-write."""
-        first_new = self._first_new(match, claims)
-        return [
-            self._sizes.demand(group.window, first_new, budget_end) + extra
-            for group, extra in zip(self._groups, owed, strict=True)
-        ]
 
-    def _first_new(self, match: Match | None, claims: bool) -> int:
-        if match is None:
-            return 0
-        return self._sizes.pages(match.boundary) if claims else match.boundary // self._sizes.page
+def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
+    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works."""
+    return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
-    def drop(self, route: Route, reason: EvictionReason, now: float) -> None:
-        """Forgets a route."""
-        del self._routes[route.id]
-        self.evicted_ranges.extend(route.unsettled.values())
-        self._log.record(route, reason, self._books.drop(route), now)
 
-    def seal_all(self) -> None:
-        """The device may have passed boundaries that nobody has heard of yet."""
-        for held in self._reservations.values():
-            self._books.seal(held.route)
-
-    def _new_route(self, wanted: Wanted, hashes: list[str], now: float) -> Route:
-        empty: list[list[int]] = [[] for _ in self._groups]
-        route = Route(
-            self._next_route, wanted.of, list(wanted.tokens), 0, empty, [0] * len(self._groups), hashes, 0, now
-        )
-        self._next_route += 1
-        self._routes[route.id] = route
-        return route
-
-    def _computing(self, hashes: Sequence[str]) -> int:
-        """Tokens of the longest prefix that a running assignment has in its prompt too, computed or not."""
-        longest = max((_common(held.route.hashes, hashes) for held in self._reservations.values()), default=0)
-        return longest * self._sizes.chunk
-
-    def _connect(
-        self, wanted: Wanted, hashes: Sequence[str], match: Match | None
-    ) -> tuple[Match | None, tuple[Node, ...]]:
-        """Where to begin, and what to restore behind it: from a resident chunk boundary, or from 0."""
-        limit = len(wanted.tokens) - 1
-        chain = [node for node in wanted.chain if node.chunk.end <= limit]
-        found = match.boundary if match else 0
-        if not chain or chain[-1].chunk.end <= found or not self._is_chain(wanted, chain):
-            return match, ()
-        base = found // self._sizes.chunk * self._sizes.chunk
-        nodes = tuple(node for node in chain if node.chunk.start >= base)
-        if not nodes or nodes[0].chunk.start != base:
-            return match, ()
-        if base == 0:
-            return None, nodes
-        lower = self._books.index.find(wanted.of.root, wanted.tokens, hashes, base)
-        return (lower, nodes) if lower is not None and lower.boundary == base else (match, ())
-
-    def _is_chain(self, wanted: Wanted, chain: Sequence[Node]) -> bool:
-        """Whether the nodes are contiguous and name the request's own tokens."""
-        position, parent = chain[0].chunk.start, chain[0].chunk.parent
-        for node in chain:
-            chunk = node.chunk
-            if chunk.start != position or chunk.parent != parent:
+def _chain_matches(chain: Sequence[Node], tokens: Sequence[int]) -> bool:
+    """Return whether the chunks are consecutive and their hashes match the prompt."""
+    position, parent = chain[0].chunk.start, chain[0].chunk.parent
+    for node in chain:
+        chunk = node.chunk
+        if chunk.start != position or chunk.parent != parent:
+            return False
+        try:
+            if node_hash(parent, tokens[chunk.start : chunk.end]) != chunk.hash:
                 return False
-            try:
-                if node_hash(parent, wanted.tokens[chunk.start : chunk.end]) != chunk.hash:
-                    return False
-            except IdentityError:  # The chain comes from the caller: a malformed one must not crash the worker.
-                return False
-            position, parent = chunk.end, chunk.hash
-        return True
-
-    def _make_room(self, demand: Sequence[int], protected: Route | None, now: float) -> None:
-        """Evicts until the demand is free. Raises InsufficientPagesError before anything has gone."""
-        frames = self._books.frames
-        lacking = [count - frame.free for count, frame in zip(demand, frames, strict=True)]
-        if max(lacking) <= 0:
-            return
-        idle = (route for route in self._routes.values() if not route.must_stay and route is not protected)
-        candidates = ranked(idle, now, self._cost)
-        victims = [route for route in candidates if not route.unsettled]
-        # Evicting these loses their checkpoints, so they go last.
-        pending = [route for route in candidates if route.unsettled]
-        trims = [
-            (route, g, self._books.rest_index(route, g, pressed=True))
-            for route in self._routes.values()
-            if route.holder is None and route.lease is None and route.unsettled and route is not protected
-            for g, group in enumerate(self._groups)
-            if group.window and lacking[g] > 0
-        ]
-        for count, freed in enumerate(self._books.freed_by(victims, trims, pending), 1):
-            if all(have >= lack for have, lack in zip(freed, lacking, strict=True)):
-                for route in victims[:count]:
-                    self.drop(route, EvictionReason.CAPACITY, now)
-                for route, g, below in trims[: max(0, count - len(victims))]:
-                    lost = self._books.trim(route, g, below, None)
-                    self._log.record(route, EvictionReason.PRESSURE, lost or 0, now)
-                    self._books.settle(route)
-                for route in pending[: max(0, count - len(victims) - len(trims))]:
-                    self.drop(route, EvictionReason.PRESSURE, now)
-                return
-        names = [group.name for group in self._groups]
-        raise InsufficientPagesError(
-            dict(zip(names, demand, strict=True)),
-            {frame.group: frame.free for frame in frames},
-            {frame.group: frame.evictable for frame in frames},
-        )
-
-
-def _common(one: Sequence[str], other: Sequence[str]) -> int:
-    """How many hashes of two chains are the same: a chain's hash names all that comes before it."""
-    low, high = 0, min(len(one), len(other))
-    while low < high:
-        middle = (low + high + 1) // 2
-        if one[middle - 1] == other[middle - 1]:
-            low = middle
-        else:
-            high = middle - 1
-    return low
+        except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
+            return False
+        position, parent = chunk.end, chunk.hash
+    return True

@@ -1,76 +1,44 @@
-"""Which route goes first when pages are needed, and the record of why it went. Pure.
+"""The eviction policy of the device's KV cache: which cached sequences (routes) lose their pages first.
 
-Score = idle seconds × pages held / ms to have it back. A durable prefix comes back from a lower tier, which costs a
-fraction of computing it again; so durable, long idle and large routes go first. The cost model is handed in, because it
-is measured (`ReturnCost`). Ties go by age of the route, so that a plan is a function of the pool's state and the time.
+A route's score is `idle time * pages held / time to get it back`. Large and long-idle routes go first, and so do stored
+ones, because restoring is usually cheaper than prefill.
 """
 
 from __future__ import annotations
 
 import enum
-from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 
 from libs.paging.route import Route
 
-ReturnCost = Callable[[int, int], float]
-"""(tokens computed, tokens of them durable) → ms to have the prefix back."""
+ReloadCostFunction = Callable[[int, int], float]
+"""Maps a prefix's length and its stored length, in tokens, to the milliseconds needed to restore or recompute it."""
 
 
 class EvictionReason(enum.StrEnum):
-    """Why pages lost their content; the values are metric labels."""
+    """Why pages lost their contents. The values are metric labels."""
 
     CAPACITY = "capacity"
-    """A reservation needed the pages of an idle, settled route."""
+    """A new request needed the pages of an idle route."""
     WINDOW = "window"
-    """A windowed group's pages behind the window of a route that goes on or rests."""
+    """The pages left a sliding window."""
     PRESSURE = "pressure"
-    """A reservation needed pages with a pending checkpoint: those behind a window, or a whole idle route."""
+    """A new request needed pages that were still waiting to be checkpointed."""
     UNUSED = "unused"
-    """The route holds nothing that another does not hold, or nothing that can be continued."""
+    """The route's request ended without adding anything worth caching."""
 
 
-@dataclass(frozen=True, slots=True)
-class Eviction:
-    """One decision. `pages`: lost, all groups together; `end`, `durable`: tokens of the route; `idle_s`: since its last
-    use.
-    """
-
-    route: int
-    reason: EvictionReason
-    pages: int
-    end: int
-    durable: int
-    idle_s: float
+def default_reload_cost(tokens: int, durable_tokens: int) -> float:
+    """Assume that restoring costs a tenth of prefill. This is used until real costs are measured."""
+    return max(1.0, tokens - 0.9 * durable_tokens)
 
 
-def default_return_cost(tokens: int, durable: int) -> float:
-    """Before anything is measured: restoring costs a tenth of computing."""
-    return max(1.0, tokens - 0.9 * durable)
+def eviction_order(routes: Iterable[Route], now_s: float, reload_cost: ReloadCostFunction) -> list[Route]:
+    """Sort routes by descending score. On a tie the older route comes first, which keeps eviction deterministic."""
 
+    def score(route: Route) -> float:
+        pages = sum(len(table) - first for table, first in zip(route.tables, route.first_mapped, strict=True))
+        idle_s = max(0.0, now_s - route.last_used_s) + 1e-3
+        return idle_s * pages / max(1e-9, reload_cost(route.end, route.durable_end))
 
-def ranked(routes: Iterable[Route], now: float, cost: ReturnCost) -> list[Route]:
-    """Best victim first."""
-
-    def score(route: Route) -> tuple[float, int]:
-        held = sum(len(table) - low for table, low in zip(route.tables, route.low, strict=True))
-        idle = max(0.0, now - route.last_used) + 1e-3
-        return (-idle * held / max(1e-9, cost(route.end, route.durable)), route.id)
-
-    return sorted(routes, key=score)
-
-
-class EvictionLog:
-    """Counts of pages lost by reason since start, and the last decisions."""
-
-    def __init__(self, kept: int = 256) -> None:
-        self.pages: Counter[EvictionReason] = Counter()
-        self.recent: deque[Eviction] = deque(maxlen=kept)
-
-    def record(self, route: Route, reason: EvictionReason, pages: int, now: float) -> None:
-        """One decision; nothing where no page was lost."""
-        if pages:
-            self.pages[reason] += pages
-            idle = max(0.0, now - route.last_used)
-            self.recent.append(Eviction(route.id, reason, pages, route.end, route.durable, idle))
+    return sorted(routes, key=lambda route: (-score(route), route.id))

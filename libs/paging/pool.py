@@ -1,18 +1,18 @@
-"""The page pool: every page of the device has exactly one life at a time, and an accepted assignment never runs short.
+"""The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
 
-An assignment reserves its whole demand at once (`reserve`), or nothing. It extends a resident route in place where that
-ends exactly at its prefix and nobody else extends it, else it branches: full pages are shared, a partial one is copied
-into a page of its own before the first write (`JobStart.copies`; the page is part of the demand). What it reserved and
-did not use goes back in `release`; what it filled stays resident and evictable, even with checkpoints pending.
+One assignment (an attempt to run a request) makes these calls:
 
-Why a reservation suffices (`sizing.demand` has the arithmetic): a full-attention group gets all its pages at once. A
-windowed group reuses the pages that fall behind the window, so a page the assignment counts on getting back must come
-back: whoever begins to share such a page of a *running* assignment, or copies from it, adds one page to its own demand
-and hands it over at once. A checkpoint's lease holds back at most one chunk of pages (one lease per route): that chunk
-is in the demand.
+    reserve                                     sets aside pages for the prompt and the longest possible output
+    plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
+    begin                                       when the scheduler starts the request
+    prepare, computed, append_tokens            before and after each step
+    release                                     frees the unused pages
 
-Threads: all methods take the one lock and do no I/O under it. `JobPages` methods run on the device loop's thread,
-leases on the checkpointer's, the rest on the event loop. Time is a parameter, in seconds of any monotonic clock.
+The computed tokens stay cached as a *route* until they are evicted. `append_tokens` and `release` announce the ranges
+that are ready to be stored. The checkpointer may `lease` each range to copy it, and must `settle_checkpoint` it.
+
+The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
+lock and does no I/O. Times are seconds on any monotonic clock.
 """
 
 from __future__ import annotations
@@ -20,33 +20,30 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
-from libs.continuation.chain import TAIL_TOKENS, node_hash
+from libs.continuation.chain import TAIL_TOKENS, chunks_after, node_hash
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Pages
-from libs.paging.admission import Admission, Awaited, Reserved, Wanted
-from libs.paging.books import Books
-from libs.paging.errors import (
-    IntegrityError,
-    PageStateError,
-    UnknownReservationError,
-)
-from libs.paging.eviction import EvictionLog, EvictionReason, ReturnCost, default_return_cost
-from libs.paging.frames import PageState
-from libs.paging.ranges import CheckpointRange, LeaseHeldError
-from libs.paging.residency import Changes, chunk_hashes
-from libs.paging.restores import Restores
-from libs.paging.route import UNMAPPED, Continuation, RangeLease, Reservation, Route
+from libs.paging.accounting import PageAccounting
+from libs.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
+from libs.paging.allocator import PageState
+from libs.paging.errors import IntegrityError, PageStateError, UnknownReservationError
+from libs.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
+from libs.paging.integrity import find_inconsistencies
+from libs.paging.prefix_cache import PrefixChanges
+from libs.paging.ranges import CheckpointRange
+from libs.paging.restore import RestoreTracker
+from libs.paging.route import Lease, Reservation, Route
 from libs.paging.sizing import GroupSpec, PageSizes
-from libs.paging.tables import GroupPages, JobStart, NodeFill
-from libs.paging.views import PoolLease, ReservedPages
+from libs.paging.tables import ChunkPages, GroupPages, JobStart
+
+_MAX_REPORTED_PROBLEMS = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Inflight:
-    """A boundary a running assignment will pass: its hash, end, fingerprint, and the tokens still to be computed before
-    it.
-    """
+class InflightPrefix:
+    """A prefix of `end` tokens that will be cached once an admitted request has computed `remaining` more tokens."""
 
     hash: str
     end: int
@@ -55,353 +52,364 @@ class Inflight:
 
 
 class PagePool:
-    """See the module. Groups in the model's order."""
+    """Manages the KV cache pages of one device.
 
-    def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes, cost: ReturnCost = default_return_cost) -> None:
+    Unless documented otherwise, methods raise `UnknownReservationError` for an assignment without a reservation.
+
+    Attributes:
+        late_events: The number of page loads and steps that were ignored because their pages had been released.
+    """
+
+    def __init__(
+        self, groups: Sequence[GroupSpec], sizes: PageSizes, reload_cost: ReloadCostFunction = default_reload_cost
+    ) -> None:
         self.groups = tuple(groups)
         self.sizes = sizes
-        self._books = Books(self.groups, sizes)
-        self._restores = Restores(self._books)
+        self.late_events = 0
         self._lock = threading.RLock()
-        self._routes: dict[int, Route] = {}
-        self._reservations: dict[AssignmentId, Reservation] = {}
-        self.evictions = EvictionLog()
-        self._admission = Admission(self._books, self._routes, self._reservations, self.evictions, cost)
-        self.late = 0
-        """Transfer or compute events that came for pages which had lost their assignment: ignored."""
+        self._accounting = PageAccounting(groups, sizes)
+        self._prefix_cache = self._accounting.prefix_cache
+        self._admission = Admission(self._accounting, reload_cost)
+        self._restores = RestoreTracker(self._accounting)
 
-    # --- admission ---
+    # --- Reservations ---
 
-    def reserve(self, key: AssignmentId, wanted: Wanted, now: float) -> Reserved:
-        """Reserves the whole demand, evicting what must go; on refusal nothing has changed.
+    def reserve(self, assignment: AssignmentId, request: AllocationRequest, now_s: float) -> Allocation:
+        """Reserve every page that a request can need, evicting idle routes if necessary. A failure changes nothing.
 
         Raises:
-            InsufficientPagesError: more than free and evictable pages together.
-            PrefixGoneError: less than `wanted.resident` is resident or being computed.
+            InsufficientPagesError: If eviction cannot free enough pages.
+            PrefixGoneError: If fewer than `request.min_cached_tokens` are cached or being computed.
         """
-        hashes = chunk_hashes(wanted.of.root, wanted.tokens)
+        chunk_hashes = [chunk.hash for chunk in chunks_after(request.namespace.root, request.tokens)]
         with self._lock:
-            return self._admission.admit(key, wanted, hashes, now)
+            return self._admission.admit(assignment, request, chunk_hashes, now_s)
 
-    def release(self, key: AssignmentId, now: float) -> tuple[CheckpointRange, ...]:
-        """Gives back what is reserved and unused; what is computed stays. Returns the ranges to checkpoint, tail
-        included.
+    def release(self, assignment: AssignmentId, now_s: float) -> tuple[CheckpointRange, ...]:
+        """Free a reservation's unused pages and keep its computed ones cached. No step or load may still use them.
 
-        Call it once nothing touches the assignment's pages any more. Raises UnknownReservationError.
+        Returns:
+            The ranges to checkpoint that were not announced before, including a final partial chunk.
         """
         with self._lock:
-            held = self._reservation(key)
-            route, sizes = held.route, self.sizes
-            unstarted = not held.claimed and route.end == held.base
-            self._books.finish_copies(held)
-            self._books.dismiss(held)
-            del self._reservations[key]
-            self._books.seal(route)
-            route.end = route.sealed
+            accounting, reservation = self._accounting, self._reservation(assignment)
+            route = reservation.route
+            added_nothing = not reservation.in_place and route.end == reservation.cached_tokens
+            accounting.finish_copies(reservation)
+            del accounting.reservations[assignment]
+            accounting.index_progress(route)
+            route.end = route.known_end
             del route.tokens[route.end :]
-            del route.hashes[route.end // sizes.chunk :]
-            route.holder, route.last_used = None, now
-            route.may_backfill = True
-            for g, frames in enumerate(self._books.frames):
-                table = route.tables[g]
-                while len(table) > sizes.pages(route.end):
-                    if (page := table.pop()) != UNMAPPED:
-                        self._books.unmap(route, g, page, None)
-                for page in held.spare[g]:
-                    frames.give_back(page)
-                held.spare[g] = []
-            if unstarted or route.end == 0:
-                self._admission.drop(route, EvictionReason.UNUSED, now)
+            del route.chunk_hashes[route.end // self.sizes.chunk :]
+            route.reservation, route.last_used_s, route.may_backfill = None, now_s, True
+            for group_id in range(len(self.groups)):
+                accounting.truncate(route, group_id, self.sizes.num_pages(route.end))
+                accounting.free_spares(reservation, group_id)
+            if added_nothing or route.end == 0:
+                accounting.evict(route, EvictionReason.UNUSED)
                 return ()
-            ranges = (*self._ranges(route, key), *self._tail(route, key))
-            self._books.index.add_mark(route, route.end)
-            self._trim(route, now)
-            self._books.settle(route)
-            self._books.index.touch(route)
+            ranges = (*self._announce_chunks(route, assignment), *self._announce_tail(route, assignment))
+            self._prefix_cache.add_turn_end(route)
+            accounting.trim_idle_route(route)
+            accounting.sync(route)
+            self._prefix_cache.touch(route)
             return ranges
 
-    def discard(self, key: AssignmentId, now: float) -> None:
-        """As `release`, but forgets what was computed: nobody will ask for it. Raises UnknownReservationError."""
+    def discard(self, assignment: AssignmentId, now_s: float) -> None:
+        """Release a reservation without caching or checkpointing its tokens."""
         with self._lock:
-            route = self._reservation(key).route
-            for what in self.release(key, now):
-                self.settled(what, durable=False)
-            if self._routes.get(route.id) is route and not route.must_stay:
-                self._admission.drop(route, EvictionReason.UNUSED, now)
+            route = self._reservation(assignment).route
+            for token_range in self.release(assignment, now_s):
+                self.settle_checkpoint(token_range, durable=False)
+            if route.id in self._accounting.routes and not route.in_use:
+                self._accounting.evict(route, EvictionReason.UNUSED)
 
-    # --- restore ---
+    def _reservation(self, assignment: AssignmentId) -> Reservation:
+        reservation = self._accounting.reservations.get(assignment)
+        if reservation is None:
+            raise UnknownReservationError(f"{assignment} has no reservation")
+        return reservation
 
-    def plan_restore(self, key: AssignmentId, nodes: Sequence[Node]) -> tuple[NodeFill, ...]:
-        """Maps the pages a restore up to the last node's end fills, marks them loading, and says which they are.
+    # --- Restore ---
 
-        Called again with fewer nodes after a restore that ended early, it names only what that boundary still lacks.
+    def plan_restore(self, assignment: AssignmentId, chunks: Sequence[Node]) -> tuple[ChunkPages, ...]:
+        """Return the pages to fill so that prefill can start after the last chunk.
+
+        If a chunk proves unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.
         """
         with self._lock:
-            return self._restores.plan(self._reservation(key), nodes)
+            return self._restores.plan(self._reservation(assignment), chunks)
 
-    def landed(self, key: AssignmentId, fill: NodeFill) -> bool:
-        """The fill's upload is complete. False, and counted, where its pages have lost the assignment meanwhile."""
+    def mark_loaded(self, assignment: AssignmentId, chunk: ChunkPages) -> bool:
+        """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
         with self._lock:
-            late = self._restores.landed(self._reservations.get(key), fill)
-            self.late += late
-            return not late
+            late_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
+            self.late_events += late_pages
+            return not late_pages
 
-    def restored(self, key: AssignmentId, boundary: int) -> int:
-        """The restore has ended with `boundary` landed. Returns the computed tokens the assignment now has.
+    def finish_restore(self, assignment: AssignmentId, end: int) -> int:
+        """End a restore. Return `end` if every layer group is loaded up to there, or else the earlier prefix length."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            self._restores.finish(reservation, end)
+            return reservation.route.end
 
-        That is `boundary` where every group has what a continuation there needs, else what it had before.
+    # --- Prefill coalescing ---
+
+    def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
+        """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
+
+        Only requests that were admitted earlier and are not in `ignore` count as leaders, so waits form no cycle.
         """
         with self._lock:
-            held = self._reservation(key)
-            self._restores.finish(held, boundary)
-            self._books.settle(held.route)
-            return held.route.end
+            reservation = self._reservation(assignment)
+            return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
 
-    # --- run ---
-
-    def job_pages(self, key: AssignmentId) -> ReservedPages:
-        """The tables as the device loop reads and moves them."""
+    def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
+        """Return the waiting requests whose prefix is now cached or whose leader has ended."""
         with self._lock:
-            tables = self._reservation(key).route.tables
-            return ReservedPages(self, key, {group.name: tables[g] for g, group in enumerate(self.groups)})
+            self._accounting.index_all_progress()
+            return [
+                assignment
+                for assignment, prefix in followers.items()
+                if prefix.leader not in self._accounting.reservations or prefix.hash in self._prefix_cache
+            ]
 
-    def begin(self, key: AssignmentId) -> JobStart:
-        """See JobPages.begin. Adopts a longer prefix that another assignment has computed since the reservation."""
+    def is_cached(self, prefix_hash: str) -> bool:
+        """Return whether prefill can start at the page boundary with this hash."""
         with self._lock:
-            held = self._reservation(key)
-            if held.could_adopt:
-                self._admission.adopt(held)
-            return JobStart(held.route.end, tuple(held.copies))
+            return prefix_hash in self._prefix_cache
 
-    def awaits(self, key: AssignmentId, without: Collection[AssignmentId] = ()) -> Awaited | None:
-        """The farthest boundary that an assignment reserved earlier is on its way to and this one could begin at.
+    # --- Prefill and decode ---
 
-        Computing the same tokens beside it would be wasted: it is better to begin when they are there (`begin` adopts
-        them). Only who came earlier is waited for, so nobody waits in a circle; who is in `without` is not. None:
-        nothing to wait for. Raises UnknownReservationError.
-        """
+    def job_pages(self, assignment: AssignmentId) -> ReservedPages:
+        """Return the step loop's handle to a reservation."""
         with self._lock:
-            held = self._reservation(key)
-            return self._admission.awaited(held, without) if held.could_adopt else None
+            tables = zip(self.groups, self._reservation(assignment).route.tables, strict=True)
+            return ReservedPages(self, assignment, {group.name: table for group, table in tables})
 
-    def stirred(self, waits: Mapping[AssignmentId, Awaited]) -> list[AssignmentId]:
-        """Of those who wait, whose boundary is there or whose leader is not: `awaits` knows whether they wait on."""
+    def begin(self, assignment: AssignmentId) -> JobStart:
+        """Return where prefill starts. A longer prefix that was cached since `reserve` is used if possible."""
         with self._lock:
-            self._admission.seal_all()
-            there, under_way = self._books.index.has, self._reservations
-            return [key for key, wait in waits.items() if wait.leader not in under_way or there(wait.hash)]
+            reservation = self._reservation(assignment)
+            if reservation.can_switch_prefix:
+                self._admission.switch_to_longer_prefix(reservation)
+            return JobStart(reservation.route.end, tuple(reservation.copies))
 
-    def has(self, digest: str) -> bool:
-        """Whether the page boundary with this hash is there, computed."""
+    def prepare(self, assignment: AssignmentId, end: int) -> Sequence[str]:
+        """Map the pages for a step that computes up to position `end`, and return the groups that gained pages."""
         with self._lock:
-            return self._books.index.has(digest)
-
-    def prepare(self, key: AssignmentId, end: int) -> tuple[str, ...]:
-        """See JobPages.prepare."""
-        with self._lock:
-            held = self._reservation(key)
-            if end > held.budget_end:
-                raise PageStateError("pool", -1, f"{key} goes to {end}, beyond its budget {held.budget_end}")
-            lows = list(held.route.low)
-            changed = tuple(
-                group.name
-                for g, group in enumerate(self.groups)
-                if group.window and self._books.map_window(held, g, end)
-            )
-            lost = sum(self._books.give_back(held, g) for g, group in enumerate(self.groups) if group.window)
-            self.evictions.record(held.route, EvictionReason.WINDOW, lost, held.route.last_used)
-            if held.route.low != lows:
-                self._books.index.update(held.route)
+            reservation = self._reservation(assignment)
+            if end > reservation.max_end:
+                raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
+            first_mapped = list(reservation.route.first_mapped)
+            changed = []
+            for group_id in self._accounting.window_group_ids:
+                if self._accounting.extend_window(reservation, group_id, end):
+                    changed.append(self.groups[group_id].name)
+                self._accounting.free_surplus(reservation, group_id)
+            if reservation.route.first_mapped != first_mapped:
+                self._prefix_cache.update(reservation.route)
             return changed
 
-    def computed(self, key: AssignmentId, end: int) -> None:
-        """See JobPages.computed. Late calls, after the release, are counted and ignored."""
+    def computed(self, assignment: AssignmentId, end: int) -> None:
+        """Mark the positions below `end` as computed. A call after `release` is counted and ignored."""
         with self._lock:
-            held = self._reservations.get(key)
-            if held is None:
-                self.late += 1
+            reservation = self._accounting.reservations.get(assignment)
+            if reservation is None:
+                self.late_events += 1
                 return
-            route = held.route
-            self._books.finish_copies(held)
-            for g, frames in enumerate(self._books.frames):
-                for page in route.tables[g][route.end // self.sizes.page : self.sizes.pages(end)]:
-                    if frames.states[page] is PageState.RESERVED:
-                        frames.move(page, PageState.RESIDENT)
+            route = reservation.route
+            self._accounting.finish_copies(reservation)
+            for allocator, table in zip(self._accounting.allocators, route.tables, strict=True):
+                for page in table[route.end // self.sizes.page : self.sizes.num_pages(end)]:
+                    if allocator.states[page] is PageState.RESERVED:
+                        allocator.set_state(page, PageState.RESIDENT)
             route.end = end
 
-    def progress(self, key: AssignmentId, tokens: Sequence[int] = ()) -> tuple[CheckpointRange, ...]:
-        """Books drawn tokens; returns the chunks completed since the last call. Raises UnknownReservationError."""
+    def append_tokens(self, assignment: AssignmentId, tokens: Sequence[int] = ()) -> tuple[CheckpointRange, ...]:
+        """Record a step's sampled tokens, if any, and return the chunks that have become ready to checkpoint."""
         with self._lock:
-            route = self._reservation(key).route
+            route = self._reservation(assignment).route
             route.tokens.extend(tokens)
-            self._books.seal(route)
-            return self._ranges(route, key)
+            self._accounting.index_progress(route)
+            return self._announce_chunks(route, assignment)
 
-    # --- checkpoints ---
+    # --- Checkpoints ---
 
-    def lease(self, wanted: CheckpointRange) -> PoolLease | None:
-        """See PageLeases.lease."""
+    def lease(self, token_range: CheckpointRange) -> Lease | None:
+        """Pin the pages of a pending range until `end_lease`. Return None if it was evicted, superseded or settled.
+
+        Raises:
+            PageStateError: If the route already has a lease. Reservations leave room for only one.
+        """
         with self._lock:
-            route = self._routes.get(wanted.route)
-            if route is None or route.unsettled.get(wanted.start) != wanted or route.end < wanted.end:
+            route, start, end = self._route_of_pending(token_range), token_range.start, token_range.end
+            if route is None or route.end < end:
                 return None
             if route.lease is not None:
-                raise LeaseHeldError(
-                    f"route {route.id} is leased from {route.lease.range.start} on: release that first"
-                )
-            parts: list[GroupPages] = []
-            pinned: list[tuple[int, int]] = []
-            first, last = wanted.start // self.sizes.page, self.sizes.pages(wanted.end)
-            for g, group in enumerate(self.groups):
-                if route.low[g] <= first:
-                    pages = tuple(route.tables[g][first:last])
-                    parts.append(GroupPages(group.name, wanted.start, wanted.end, pages))
-                    pinned += [(g, page) for page in pages]
-            for g, page in pinned:
-                self._books.pin(g, page)
-            route.lease = RangeLease(route, wanted, tuple(parts), tuple(pinned))
-            self._books.refresh(route)
-            return PoolLease(self, route.lease)
+                raise PageStateError(f"route {route.id} is already leased; end that lease first")
+            first, stop = start // self.sizes.page, self.sizes.num_pages(end)
+            groups = tuple(
+                GroupPages(group.name, start, end, tuple(table[first:stop]))
+                for group, table, first_mapped in zip(self.groups, route.tables, route.first_mapped, strict=True)
+                if first_mapped <= first
+            )
+            for part in groups:
+                for page in part.pages:
+                    self._accounting.pin(part.group, page)
+            route.lease = Lease(route, groups)
+            self._accounting.sync_protection(route)
+            return route.lease
 
-    def end_lease(self, lease: RangeLease) -> None:
-        """Unpins the pages of a lease; what fell behind the window meanwhile goes to whom it belongs."""
+    def end_lease(self, lease: Lease) -> None:
+        """Unpin a lease's pages. A second call does nothing."""
         with self._lock:
             if lease.route.lease is not lease:
                 return
             lease.route.lease = None
-            for g, page in lease.held:
-                self._books.unpin(g, page)
-            self._books.refresh(lease.route)
+            for part in lease.groups:
+                for page in part.pages:
+                    self._accounting.unpin(part.group, page)
+            self._accounting.sync_protection(lease.route)
 
-    def settled(self, what: CheckpointRange, *, durable: bool) -> None:
-        """See PageLeases.settled."""
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""
         with self._lock:
-            route = self._routes.get(what.route)
-            if route is None or route.unsettled.get(what.start) != what:
+            route = self._route_of_pending(token_range)
+            if route is None:
                 return
-            del route.unsettled[what.start]
+            del route.pending_checkpoints[token_range.start]
             if durable:
-                route.durable = max(route.durable, what.end)
-            if route.holder is None:
-                self._trim(route, route.last_used)
-            self._books.settle(route)
+                route.durable_end = max(route.durable_end, token_range.end)
+            if route.reservation is None:
+                self._accounting.trim_idle_route(route)
+            self._accounting.sync(route)
 
     def take_evicted(self) -> list[CheckpointRange]:
-        """See PageLeases.take_evicted."""
+        """Return the pending ranges that were evicted since the last call."""
         with self._lock:
-            ranges = list(self._admission.evicted_ranges)
-            self._admission.evicted_ranges.clear()
+            ranges = list(self._accounting.evicted_ranges)
+            self._accounting.evicted_ranges.clear()
             return ranges
 
     def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
-        """See PageLeases.backfill."""
+        """Announce a route's ranges again from position 0, because a chunk before `failed` is missing from storage.
+
+        Returns:
+            The ranges that are not already pending. Empty if the route was evicted, or was already backfilled since a
+            request last started or ended on it.
+        """
         with self._lock:
-            route, chunk = self._routes.get(failed.route), self.sizes.chunk
+            route, chunk = self._accounting.routes.get(failed.route), self.sizes.chunk
             # A pending range with the same start supersedes the failed one.
-            if route is None or not route.may_backfill or failed.start in route.unsettled:
+            if route is None or not route.may_backfill or failed.start in route.pending_checkpoints:
                 return []
-            route.may_backfill, route.durable = False, 0
+            route.may_backfill, route.durable_end = False, 0
             ranges = [
-                self._range(route, failed.assignment, start, start + chunk, route.hashes[start // chunk])
-                for start in range(0, route.offered, chunk)
-                if start not in route.unsettled
+                self._announce(route, failed.assignment, start, start + chunk)
+                for start in range(0, route.announced_end, chunk)
+                if start not in route.pending_checkpoints
             ]
-            if route.offered not in route.unsettled:
-                route.tail = 0
-                if route.holder is None:  # otherwise `release` offers the tail
-                    ranges += self._tail(route, failed.assignment)
+            if route.announced_end not in route.pending_checkpoints:
+                route.announced_tail_end = 0
+                if route.reservation is None:  # Otherwise `release` announces the tail.
+                    ranges += self._announce_tail(route, failed.assignment)
             return ranges
 
-    # --- observation ---
+    def _route_of_pending(self, token_range: CheckpointRange) -> Route | None:
+        route = self._accounting.routes.get(token_range.route)
+        return route if route and route.pending_checkpoints.get(token_range.start) == token_range else None
 
-    def pages(self) -> dict[str, Pages]:
-        """Counts by state, by group name."""
-        with self._lock:
-            return {group.name: frames.pages() for group, frames in zip(self.groups, self._books.frames, strict=True)}
-
-    def largest(self) -> Pages:
-        """Counts of the group with the most pages."""
-        with self._lock:
-            return max((frames.pages() for frames in self._books.frames), key=lambda pages: pages.total)
-
-    def lookup(self, of: Continuation, tokens: Sequence[int], limit: int) -> int:
-        """Length of the longest resident prefix of at most `limit` tokens."""
-        hashes = chunk_hashes(of.root, tokens)
-        with self._lock:
-            self._admission.seal_all()
-            match = self._books.index.find(of.root, tokens, hashes, limit)
-            return match.boundary if match else 0
-
-    def changes(self, version: int | None) -> Changes:
-        """What came and went after `version`; a snapshot where None, or where that is too long ago."""
-        with self._lock:
-            self._admission.seal_all()
-            changes = None if version is None else self._books.index.since(version)
-            return changes or self._books.index.snapshot()
-
-    def inflight(self) -> list[Inflight]:
-        """Prompt boundaries that running assignments have not passed yet; of several on the way to one, the nearest."""
-        found: dict[str, Inflight] = {}
-        with self._lock:
-            self._admission.seal_all()
-            chunk, there = self.sizes.chunk, self._books.index.has
-            for route in (held.route for held in self._reservations.values()):
-                for index in range(route.end // chunk, len(route.hashes)):
-                    digest, end = route.hashes[index], (index + 1) * chunk
-                    other = found.get(digest)
-                    if (other is None or end - route.end < other.remaining) and not there(digest):
-                        found[digest] = Inflight(digest, end, route.of.fingerprint, end - route.end)
-        return list(found.values())
-
-    def held(self) -> tuple[AssignmentId, ...]:
-        """Assignments with a reservation."""
-        with self._lock:
-            return tuple(self._reservations)
-
-    def check_integrity(self) -> None:
-        """Raises IntegrityError with every contradiction found. Reads everything: for tests and drills."""
-        with self._lock:
-            problems = self._books.check(self._routes, self._reservations)
-        if problems:
-            raise IntegrityError(problems)
-
-    def _reservation(self, key: AssignmentId) -> Reservation:
-        held = self._reservations.get(key)
-        if held is None:
-            raise UnknownReservationError(f"{key} has no reservation")
-        return held
-
-    def _ranges(self, route: Route, key: AssignmentId) -> tuple[CheckpointRange, ...]:
-        """The full chunks that were computed and not offered yet."""
-        chunk, ranges = self.sizes.chunk, []
-        while route.offered + chunk <= route.sealed:
-            start, end = route.offered, route.offered + chunk
-            ranges.append(self._range(route, key, start, end, route.hashes[start // chunk]))
-            route.offered = end
+    def _announce_chunks(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        ranges = []
+        while (end := route.announced_end + self.sizes.chunk) <= route.known_end:
+            ranges.append(self._announce(route, assignment, route.announced_end, end))
+            route.announced_end = end
         return tuple(ranges)
 
-    def _tail(self, route: Route, key: AssignmentId) -> tuple[CheckpointRange, ...]:
-        start = route.end // self.sizes.chunk * self.sizes.chunk
-        end = route.end // TAIL_TOKENS * TAIL_TOKENS
-        if end <= max(start, route.tail) or start != route.offered:
+    def _announce_tail(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        """Announce the route's final partial chunk, unless it is too short or was announced before."""
+        start, end = self.sizes.chunk_start(route.end), route.end // TAIL_TOKENS * TAIL_TOKENS
+        if end <= max(start, route.announced_tail_end) or start != route.announced_end:
             return ()
-        route.tail = end
-        parent = route.hashes[-1] if route.hashes else route.of.root
-        return (self._range(route, key, start, end, node_hash(parent, route.tokens[start:end])),)
+        route.announced_tail_end = end
+        return (self._announce(route, assignment, start, end),)
 
-    def _range(self, route: Route, key: AssignmentId, start: int, end: int, digest: str) -> CheckpointRange:
-        chunk = self.sizes.chunk
-        parent = route.hashes[start // chunk - 1] if start else route.of.root
-        tokens = tuple(route.tokens[start:end])
-        of = route.of
-        made = CheckpointRange(
-            route.id, key, of.fingerprint, of.owner, parent, digest, start, end, end - start < chunk, tokens
+    def _announce(self, route: Route, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
+        """Describe positions [start, end) of a route, and record them as a pending checkpoint."""
+        index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
+        parent, tokens = route.parent_hash(index), tuple(route.tokens[start:end])
+        route.pending_checkpoints[start] = CheckpointRange(
+            route=route.id,
+            assignment=assignment,
+            fingerprint=route.namespace.fingerprint,
+            owner=route.namespace.owner,
+            parent=parent,
+            hash=node_hash(parent, tokens) if is_tail else route.chunk_hashes[index],
+            start=start,
+            end=end,
+            tail=is_tail,
+            tokens=tokens,
         )
-        route.unsettled[start] = made
-        return made
+        return route.pending_checkpoints[start]
 
-    def _trim(self, route: Route, now: float) -> None:
-        for g, group in enumerate(self.groups):
-            if group.window:
-                below = self._books.rest_index(route, g, pressed=False)
-                self.evictions.record(route, EvictionReason.WINDOW, self._books.trim(route, g, below, None) or 0, now)
+    # --- Observation ---
+
+    def pages(self) -> dict[str, Pages]:
+        """Return the current page counts, by layer group name."""
+        with self._lock:
+            return {allocator.group: allocator.counts() for allocator in self._accounting.allocators}
+
+    def evicted_pages(self) -> dict[str, int]:
+        """Return the number of pages evicted so far, by `EvictionReason` value."""
+        with self._lock:
+            return {reason.value: count for reason, count in self._accounting.evicted_pages.items() if count}
+
+    def changes_since(self, version: int | None) -> PrefixChanges:
+        """Return the changes to the advertised prefixes after `version`, or a snapshot if it is None or too old."""
+        with self._lock:
+            self._accounting.index_all_progress()
+            return self._prefix_cache.journal.changes_since(version)
+
+    def inflight_prefixes(self) -> list[InflightPrefix]:
+        """Return the uncached chunk boundaries in admitted prompts, each measured from the request closest to it."""
+        prefixes: dict[str, InflightPrefix] = {}
+        with self._lock:
+            self._accounting.index_all_progress()
+            for reservation in self._accounting.reservations.values():
+                route = reservation.route
+                for index in range(route.end // self.sizes.chunk, len(route.chunk_hashes)):
+                    prefix_hash, end = route.chunk_hashes[index], (index + 1) * self.sizes.chunk
+                    remaining, closest = end - route.end, prefixes.get(prefix_hash)
+                    if prefix_hash not in self._prefix_cache and (closest is None or remaining < closest.remaining):
+                        prefixes[prefix_hash] = InflightPrefix(prefix_hash, end, route.namespace.fingerprint, remaining)
+        return list(prefixes.values())
+
+    def check_integrity(self) -> None:
+        """Raise `IntegrityError` if the pool's state is inconsistent. This visits every page, so it is for tests."""
+        with self._lock:
+            if problems := list(islice(find_inconsistencies(self._accounting), _MAX_REPORTED_PROBLEMS)):
+                raise IntegrityError("; ".join(problems))
+
+
+class ReservedPages:
+    """The pool's step methods bound to one assignment, so that a step loop need not know the pool.
+
+    Attributes:
+        tables: The live page tables, by layer group name. `begin` and `prepare` change them in place.
+    """
+
+    def __init__(self, pool: PagePool, assignment: AssignmentId, tables: Mapping[str, Sequence[int]]) -> None:
+        self._pool = pool
+        self._assignment = assignment
+        self.tables = tables
+
+    def begin(self) -> JobStart:
+        return self._pool.begin(self._assignment)
+
+    def prepare(self, end: int) -> Sequence[str]:
+        return self._pool.prepare(self._assignment, end)
+
+    def computed(self, end: int) -> None:
+        self._pool.computed(self._assignment, end)

@@ -1,4 +1,4 @@
-"""Values that describe the KV cache in tokens. They name no pages, so they may cross the engine interface."""
+"""A range of KV cache described in tokens. It names no pages, so it may cross the engine interface."""
 
 from __future__ import annotations
 
@@ -7,16 +7,25 @@ from dataclasses import dataclass, field
 from libs.controller.protocol import AssignmentId
 
 
-class LeaseHeldError(RuntimeError):
-    """A route's pages were leased a second time before the first lease was released."""
-
-
 @dataclass(frozen=True, slots=True)
 class CheckpointRange:
-    """A completed range of a route: one full chunk, or a tail (its length a multiple of 16). Holds no pages."""
+    """One chunk of computed KV cache that is ready to be stored. It does not keep its pages from being evicted.
+
+    Attributes:
+        route: Id of the cached token sequence that the range belongs to. Ids are never reused.
+        assignment: The request attempt that computed the range.
+        fingerprint: The model's fingerprint.
+        owner: The tenant's component in object keys.
+        parent: Hash of the preceding chunk, or the root hash of the model and tenant.
+        hash: This chunk's hash, which covers `parent` and `tokens`.
+        start: Position of the first token.
+        end: Position after the last token.
+        tail: Whether this is a final, partial chunk. Its length is then a multiple of 16.
+        tokens: Token ids at positions [start, end).
+        traceparent: The request's W3C trace context, or empty. The request may end before its checkpoint starts.
+    """
 
     route: int
-    """The pool's route id; never reused."""
     assignment: AssignmentId
     fingerprint: str
     owner: str
@@ -26,6 +35,4 @@ class CheckpointRange:
     end: int
     tail: bool
     tokens: tuple[int, ...] = field(repr=False)
-    """Token ids of [start, end)."""
     traceparent: str = field(default="", compare=False)
-    """Of the request that computed it, which may be over when the checkpoint begins; empty = not traced."""

@@ -1,8 +1,6 @@
-"""A route: one continuation's tokens, how far they are computed, and the pages that hold their state.
+"""The page pool's records: cached token sequences (routes), and the reservations and leases that use them.
 
-Routes share full pages; each maps them in its own table per layer group. At most one assignment extends a route at a
-time (`holder`). The positions [0, end) are immutable from the moment they are computed: whoever shares them may rely on
-it.
+Lists with one entry per layer group are indexed by `group_id`, the group's position in the model's layout.
 """
 
 from __future__ import annotations
@@ -14,11 +12,18 @@ from libs.paging.ranges import CheckpointRange
 from libs.paging.tables import GroupPages, PageCopy
 
 UNMAPPED = -1
+"""A page table entry that has no page."""
 
 
 @dataclass(frozen=True, slots=True)
-class Continuation:
-    """Whose prefix: names as in the chain. `root` = hash of the chain's root, `owner` = directory part of the keys."""
+class Namespace:
+    """A model and a tenant. Requests share KV cache only within one namespace.
+
+    Attributes:
+        fingerprint: The model's fingerprint.
+        root: The hash from which all chunk hashes of this model and tenant are chained.
+        owner: The tenant's component in object keys.
+    """
 
     fingerprint: str
     root: str
@@ -26,95 +31,115 @@ class Continuation:
 
 
 @dataclass(slots=True, eq=False)
-class Reservation:
-    """What one assignment was promised. `spare[g]`: reserved pages not mapped yet; `first_new[g]`: its first new
-    logical page.
-    """
-
-    key: AssignmentId
-    route: Route
-    budget_end: int
-    base: int
-    """Computed tokens it began with."""
-    claimed: bool
-    """Whether it extends a route that was there, rather than a new one."""
-    first_new: list[int]
-    spare: list[list[int]]
-    copies: list[PageCopy] = field(default_factory=list)
-    """Copy-on-write still to be done; their sources are pinned."""
-    source: Route | None = None
-    """The route they copy from."""
-    loading: dict[tuple[int, int], int] = field(default_factory=dict)
-    """(group, page) under restore → the page's generation when the load began."""
-    restoring: bool = False
-    """Whether pages are being restored."""
-    brought: int = 0
-    """Where a restore ended that brought something; 0 = none did."""
-
-    @property
-    def could_adopt(self) -> bool:
-        """Whether it could still begin behind more than it has: nothing is computed, claimed or being restored."""
-        return not self.claimed and not self.restoring and self.route.end == max(self.base, self.brought)
-
-
-@dataclass(slots=True, eq=False)
 class Route:
-    """See the module. `tables[g][i]`: page of positions [i * page, (i + 1) * page), UNMAPPED where there is none.
+    """A cached token sequence and its page tables.
 
-    `low[g]`: first logical page of the run of mapped pages that reaches `end`. `hashes[i]`: hash of full chunk i of
-    `tokens`, as far as it is known. `marks`: ends of earlier generations, at which a continuation may begin. `offered`:
-    end of the last chunk offered to the checkpointer (or durable from the start).
+    Computed positions never change, so routes with a common prefix share its full pages. At most one request extends a
+    route at a time.
+
+    Attributes:
+        tokens: The prompt and the output so far.
+        chunk_hashes: The chained hash of each full chunk of `tokens`.
+        tables: For each layer group, page ids in token order.
+        first_mapped: For each layer group, the table index below which pages have left the sliding window.
+        last_used_s: When a request last started or ended on this route.
+        end: Number of computed tokens.
+        reservation: The request that is extending the route, if any.
+        lease: The checkpoint that is reading its pages, if any.
+        pending_copies: Number of branches that have yet to copy a partial page from it.
+        protected: The value of `in_use` that the allocators' counts currently reflect.
+        announced_end: End of the last full chunk that was announced for checkpointing, or was restored.
+        announced_tail_end: The same for partial chunks.
+        durable_end: End of the last range that is known to be stored.
+        pending_checkpoints: Ranges that were announced but are not yet stored or dropped, by start position.
+        may_backfill: Cleared by a backfill and set when a request starts or ends, so a lasting failure cannot loop.
+        page_hashes: The hash of the prefix that ends with each full computed page.
+        indexed_pages: The table indices whose `page_hashes` are in the prefix cache.
+        turn_ends: Positions at which earlier requests ended. They are in the prefix cache too.
     """
 
     id: int
-    of: Continuation
+    namespace: Namespace
     tokens: list[int]
-    end: int
+    chunk_hashes: list[str]
     tables: list[list[int]]
-    low: list[int]
-    hashes: list[str]
-    offered: int
-    last_used: float
-    marks: set[int] = field(default_factory=set)
-    unsettled: dict[int, CheckpointRange] = field(default_factory=dict)
-    """By start: ranges offered and neither durable nor given up."""
-    durable: int = 0
-    """End of the last range settled as durable."""
-    tail: int = 0
-    """End of the last tail offered."""
+    first_mapped: list[int]
+    last_used_s: float
+    end: int = 0
+
+    reservation: Reservation | None = None
+    lease: Lease | None = None
+    pending_copies: int = 0
+    protected: bool = True
+
+    announced_end: int = 0
+    announced_tail_end: int = 0
+    durable_end: int = 0
+    pending_checkpoints: dict[int, CheckpointRange] = field(default_factory=dict)
     may_backfill: bool = True
-    """Cleared by a backfill and set when a request starts or ends, so a persistent failure cannot loop."""
-    holder: Reservation | None = None
-    lease: RangeLease | None = None
-    sources: int = 0
-    """Branches that have not copied their partial page from here yet."""
-    blocked: bool = True
-    """Whether it may not be evicted; kept equal to `must_stay` by the pool."""
+
     page_hashes: list[str] = field(default_factory=list)
-    """Hash of the prefix that ends with each full computed page."""
-    listed: range = range(0)
-    """Logical pages whose ends are in the residency index."""
+    indexed_pages: range = range(0)
+    turn_ends: set[int] = field(default_factory=set)
 
     @property
-    def must_stay(self) -> bool:
-        """Extended, leased or a copy's source. Pending checkpoints do not count: they wait for the object store."""
-        return self.holder is not None or self.lease is not None or self.sources > 0
+    def in_use(self) -> bool:
+        """Whether eviction is forbidden. Pending checkpoints do not count, or slow storage would block admission."""
+        return self.reservation is not None or self.lease is not None or self.pending_copies > 0
 
     @property
-    def sealed(self) -> int:
-        """Computed tokens whose ids are known (the device may be one iteration ahead of the news)."""
+    def known_end(self) -> int:
+        """Number of computed tokens whose ids are known. The device can run ahead of the reports of its tokens."""
         return min(self.end, len(self.tokens))
 
-    def mapped(self, group: int) -> list[int]:
-        """Page ids mapped in a group."""
-        return [page for page in self.tables[group] if page != UNMAPPED]
+    def parent_hash(self, chunk_index: int) -> str:
+        """Return the hash of the prefix that precedes a chunk."""
+        return self.chunk_hashes[chunk_index - 1] if chunk_index else self.namespace.root
+
+    def mapped_pages(self, group_id: int) -> list[int]:
+        return [page for page in self.tables[group_id] if page != UNMAPPED]
 
 
 @dataclass(slots=True, eq=False)
-class RangeLease:
-    """The pages of one range, pinned. `held`: (group index, page)."""
+class Reservation:
+    """The pages set aside for one request to extend a route.
+
+    Attributes:
+        max_end: The most tokens that the request can compute. Its last sampled token needs no KV cache.
+        cached_tokens: Length of the prefix that it found on the device.
+        in_place: Whether it extends an existing route instead of a new one.
+        first_own_page: The first page table index that it fills from its own pages.
+        spare: For each layer group, the reserved pages that are not mapped yet.
+        copies: Copy-on-write operations still to be made. Their source pages are pinned.
+        copy_source: The route that they copy from.
+        restoring: Whether a restore is in progress.
+        loading: For each (group id, page) being restored, the page's generation when the load was planned.
+        restored_end: The prefix length after a restore, or 0 if there was none.
+    """
+
+    assignment: AssignmentId
+    route: Route
+    max_end: int
+    cached_tokens: int
+    in_place: bool
+    first_own_page: int
+    spare: list[list[int]] = field(default_factory=list)
+    copies: list[PageCopy] = field(default_factory=list)
+    copy_source: Route | None = None
+    restoring: bool = False
+    loading: dict[tuple[int, int], int] = field(default_factory=dict)
+    restored_end: int = 0
+
+    @property
+    def can_switch_prefix(self) -> bool:
+        """Whether the request could still exchange its cached prefix for a longer one."""
+        has_computed = self.route.end != max(self.cached_tokens, self.restored_end)
+        return not (self.in_place or self.restoring or has_computed)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Lease:
+    """Pages pinned while a checkpoint copies them. `groups` omits layer groups whose window has left the range."""
 
     route: Route
-    range: CheckpointRange
-    pages: tuple[GroupPages, ...]
-    held: tuple[tuple[int, int], ...]
+    groups: tuple[GroupPages, ...]

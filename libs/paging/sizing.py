@@ -1,15 +1,4 @@
-"""How many pages an assignment needs, and which of a windowed group it must keep. Pure arithmetic, tokens and pages.
-
-A route with `end` computed tokens can be continued at `end`, and restarted from the last chunk boundary at or below it,
-if each windowed group holds [floor(end / chunk) * chunk - window, end). `keep_from` rounds that down to a chunk, so
-that the last chunk's objects can still be captured whole where the window is shorter than a chunk.
-
-New pages an assignment may need at one moment (the *demand*): in a full group all up to the budget's end. In a windowed
-group pages fall behind the window and are used again, so that at most `span` are held at once: from `keep_from(end)`
-to the end of the step that follows. A checkpoint's lease may hold back one chunk of pages behind the window:
-they come on top. What is shared with another route does not come back when it falls behind; whoever takes such a
-share pays for it (see the pool).
-"""
+"""Arithmetic for page reservations and sliding windows. A `window` is given in tokens; 0 means full attention."""
 
 from __future__ import annotations
 
@@ -18,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec:
-    """A layer group: `window` in tokens (0 = full attention), `pages` = how many the device holds."""
+    """A layer group: its name, its attention window, and the number of KV cache pages that it has on the device."""
 
     name: str
     window: int
@@ -27,8 +16,12 @@ class GroupSpec:
 
 @dataclass(frozen=True, slots=True)
 class PageSizes:
-    """`page`: tokens per page; `chunk`: tokens per chunk, a multiple of it; `step`: most tokens one step adds to one
-    job.
+    """The units in which the KV cache is allocated, stored and computed.
+
+    Attributes:
+        page: Tokens per page.
+        chunk: Tokens per stored chunk, a multiple of `page`.
+        step: Maximum tokens that one forward pass adds to a sequence.
     """
 
     page: int = 16
@@ -37,35 +30,38 @@ class PageSizes:
 
     def __post_init__(self) -> None:
         if self.page < 1 or self.chunk % self.page or self.step < 1:
-            raise ValueError(f"chunk {self.chunk} must be a multiple of page {self.page}, step {self.step} at least 1")
+            raise ValueError(f"{self} is invalid; page and step must be positive, and chunk a multiple of page")
 
-    def pages(self, tokens: int) -> int:
-        """Pages that hold `tokens` from position 0."""
+    def num_pages(self, tokens: int) -> int:
+        """Return the number of pages that hold `tokens` tokens, counting a partial page."""
         return -(-tokens // self.page)
 
-    def keep_from(self, window: int, end: int) -> int:
-        """First position a windowed group keeps at `end` computed tokens: a multiple of the chunk."""
-        if window == 0:
-            return 0
-        return max(0, (end // self.chunk * self.chunk - window) // self.chunk * self.chunk)
+    def chunk_start(self, position: int) -> int:
+        """Round a position down to a chunk boundary."""
+        return position // self.chunk * self.chunk
 
-    def first_needed(self, window: int, boundary: int) -> int:
-        """First position that must be there for a continuation at `boundary`."""
-        return 0 if window == 0 else max(0, boundary - window)
+    def first_kept_page(self, window: int, end: int) -> int:
+        """Return the first page table index that a sequence of `end` computed tokens keeps mapped.
 
-    def restore_from(self, window: int, boundary: int) -> int:
-        """First position a restore up to `boundary` loads: whole objects are read, so whole objects are kept.
-
-        The last chunk boundary can then be continued too, where the window is a multiple of the chunk.
+        The window is measured from the last chunk boundary, so that another request can branch there. It is then
+        extended to a whole chunk, because checkpoints copy whole chunks.
         """
-        return self.first_needed(window, boundary) // self.chunk * self.chunk
+        return self.chunk_start(window_start(window, self.chunk_start(end))) // self.page
 
-    def span(self, window: int) -> int:
-        """Most pages of a windowed group between `keep_from(end)` and the end of the next step, over all ends."""
-        kept = self.chunk - 1 + -(-window // self.chunk) * self.chunk
-        return self.pages(kept + self.step) + 1
+    def pages_to_reserve(self, window: int, existing_pages: int, max_end: int) -> int:
+        """Return the new pages needed to grow a page table from `existing_pages` entries to `max_end` tokens.
 
-    def demand(self, window: int, first_new: int, budget_end: int) -> int:
-        """New pages for positions up to `budget_end`, of which logical pages below `first_new` exist already."""
-        new = max(0, self.pages(budget_end) - first_new)
-        return new if window == 0 else min(new, self.span(window) + self.chunk // self.page)
+        A sliding-window group recycles the pages that leave its window, so it needs only its peak usage.
+        """
+        new_pages = max(0, self.num_pages(max_end) - existing_pages)
+        if not window:
+            return new_pages
+        max_kept_tokens = -(-window // self.chunk) * self.chunk + self.chunk - 1  # See `first_kept_page`.
+        peak_pages = self.num_pages(max_kept_tokens + self.step) + 1
+        leased_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
+        return min(new_pages, peak_pages + leased_pages)
+
+
+def window_start(window: int, position: int) -> int:
+    """Return the first position that must be cached for prefill to start at `position`."""
+    return max(0, position - window) if window else 0

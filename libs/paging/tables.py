@@ -1,4 +1,4 @@
-"""Values that name physical pages. They stay inside an engine."""
+"""Excerpts of page tables that tell an engine which KV cache pages to read, write or copy."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from libs.controller.catalog_facts import Node
 
 @dataclass(frozen=True, slots=True)
 class GroupPages:
-    """Pages of one layer group in token order: `pages[i]` holds positions [start + i * page, start + (i + 1) * page).
+    """The ids of the pages that hold token positions [start, end) of one layer group, in token order.
 
-    `start` is a multiple of the page size; `end` too, except for a lease that ends at a tail (a multiple of 16).
+    `start` is a multiple of the page size. The last page may be partly filled.
     """
 
     group: str
@@ -22,7 +22,7 @@ class GroupPages:
 
 @dataclass(frozen=True, slots=True)
 class PageCopy:
-    """Copy-on-write: the first `slots` tokens of `source` go to `target`, in every layer of the group."""
+    """A copy-on-write: copy the first `slots` tokens of page `source` to page `target`, in every layer of a group."""
 
     group: str
     source: int
@@ -32,19 +32,22 @@ class PageCopy:
 
 @dataclass(frozen=True, slots=True)
 class JobStart:
-    """Prefill begins at position `start`; `copies` must be done before the first row."""
+    """The position at which prefill starts, and the page copies that the engine must make first."""
 
     start: int
     copies: tuple[PageCopy, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFill:
-    """One chain node and the pages its objects go to; groups not named need no load. Rows outside a fill's range are
-    unused.
+class ChunkPages:
+    """The pages into which one stored chunk is restored.
+
+    Attributes:
+        node: The chunk's catalog entry.
+        tokens: The request's token ids in this chunk, for verifying the stored objects.
+        groups: The destination pages. A layer group that needs nothing from this chunk is absent.
     """
 
     node: Node
     tokens: tuple[int, ...]
-    """The request's token ids of [node.start, node.end): to be compared with the object's."""
-    fills: tuple[GroupPages, ...]
+    groups: tuple[GroupPages, ...]

@@ -1,0 +1,142 @@
+"""Compare the page pool with a naive model of it, for one full-attention layer group.
+
+The model has no reference counts, index or free list, and recounts everything for each request. It predicts whether a
+request is admitted, how many of its tokens are cached, and how many pages are free afterwards.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import pytest
+
+from libs.paging.errors import InsufficientPagesError
+from libs.paging.route import Namespace
+from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job
+
+PAGE = 16
+
+
+@dataclass(eq=False)
+class ModelRoute:
+    """A cached sequence. `tokens` are its computed tokens, and each page is a unique object."""
+
+    namespace: Namespace
+    tokens: list[int]
+    pages: list[object]
+    copy_source: ModelRoute | None
+    running: bool = True
+    has_computed: bool = False
+    last_used_s: float = 0.0
+    turn_ends: set[int] = field(default_factory=set)
+
+    def can_extend(self, end: int) -> bool:
+        return not self.running and len(self.tokens) == end
+
+    def eviction_score(self, now_s: float) -> float:
+        return (now_s - self.last_used_s + 1e-3) * len(self.pages) / len(self.tokens)
+
+
+class ModelPool:
+    """Assumes that every checkpoint is dropped at once. `routes` is in order of creation, which breaks all ties."""
+
+    def __init__(self, total_pages: int) -> None:
+        self.total_pages = total_pages
+        self.routes: list[ModelRoute] = []
+
+    def free_pages(self, also_used: Sequence[object] = ()) -> int:
+        return self.total_pages - len({page for route in self.routes for page in route.pages}.union(also_used))
+
+    def reserve(
+        self, namespace: Namespace, prompt: list[int], max_new_tokens: int, now_s: float, max_cached: int
+    ) -> ModelRoute | None:
+        matches = [
+            (route, end)
+            for route in self.routes
+            for end in {*range(PAGE, len(route.tokens) + 1, PAGE), *route.turn_ends}
+            if route.namespace == namespace and end <= max_cached and route.tokens[:end] == prompt[:end]
+        ]
+        source, cached = max(matches, key=lambda match: (match[1], match[0].can_extend(match[1])), default=(None, 0))
+        if source and source.can_extend(cached):
+            route = source
+        else:
+            shared = source.pages[: cached // PAGE] if source else []
+            route = ModelRoute(namespace, prompt[:cached], shared, copy_source=source if cached % PAGE else None)
+        needed = math.ceil((len(prompt) + max_new_tokens - 1) / PAGE) - len(route.pages)
+        if not self._make_room(route, needed, now_s):
+            whole_pages = cached // PAGE * PAGE
+            return self.reserve(namespace, prompt, max_new_tokens, now_s, whole_pages) if cached % PAGE else None
+        route.running = True
+        route.pages += [object() for _ in range(needed)]
+        if route is not source:
+            self.routes.append(route)
+        return route
+
+    def _make_room(self, route: ModelRoute, needed: int, now_s: float) -> bool:
+        protected = {route, route.copy_source, *(other.copy_source for other in self.routes)}
+        idle = [other for other in self.routes if not other.running and other not in protected]
+        idle.sort(key=lambda other: -other.eviction_score(now_s))
+        before = list(self.routes)
+        while self.free_pages(route.pages) < needed:
+            if not idle:
+                self.routes = before
+                return False
+            self.routes.remove(idle.pop(0))
+        return True
+
+    def release(self, route: ModelRoute, now_s: float) -> None:
+        if not route.has_computed:
+            self.routes.remove(route)
+            return
+        end = len(route.tokens)
+        route.running, route.last_used_s = False, now_s
+        del route.pages[math.ceil(end / PAGE) :]
+        route.turn_ends |= {position for position in (end, end // 16 * 16) if position % 256}
+        route.turn_ends = set(sorted(route.turn_ends)[-16:])
+
+
+def random_prompt(rng: random.Random) -> list[int]:
+    length, variant = rng.choice([rng.randint(1, 700), 255, 256, 257, 272, 512, 513]), rng.randrange(3)
+    return ([1] * 300 + [2 + variant] * 120 + [9 + variant, 10 + variant] * 150)[:length]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_pool_agrees_with_the_model(seed: int) -> None:
+    rng = random.Random(seed)
+    total_pages = rng.choice([50, 90, 160])
+    engine, model = FakeEngine(pages=total_pages), ModelPool(total_pages)
+    routes: dict[Job, ModelRoute] = {}
+    admitted = cache_hits = 0
+    for _ in range(220):
+        if not routes or rng.random() < 0.45:
+            namespace, prompt = rng.choice([TENANT, OTHER_TENANT]), random_prompt(rng)
+            if routes and rng.random() < 0.2:
+                prompt = [*rng.choice(engine.jobs).tokens, 77]
+            max_new_tokens = rng.choice([1, 20, 200])
+            route = model.reserve(namespace, prompt, max_new_tokens, engine.now_s + 1, len(prompt) - 1)
+            if route is None:
+                with pytest.raises(InsufficientPagesError):
+                    engine.reserve(prompt, max_new_tokens, namespace)
+                continue
+            job = engine.reserve(prompt, max_new_tokens, namespace)
+            assert job.end == len(route.tokens)
+            engine.begin(job)
+            routes[job] = route
+            admitted += 1
+            cache_hits += job.end > 0
+        elif rng.random() < 0.6:
+            job, route = rng.choice(list(routes.items()))
+            engine.run_until(job, min(job.end + rng.randint(1, 300), job.max_end))
+            route.tokens, route.copy_source, route.has_computed = job.tokens[: job.end], None, True
+        else:
+            job = rng.choice(engine.jobs)
+            engine.release(job)
+            model.release(routes.pop(job), engine.now_s)
+        engine.settle_all(durable=False)
+        engine.pool.check_integrity()
+        assert engine.pool.pages()["w0"].free == model.free_pages()
+    assert admitted > 20
+    assert cache_hits > 5

@@ -1,0 +1,50 @@
+"""Which prefixes the page pool reuses, and which it advertises in heartbeats."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from libs.paging import pool, prefix_cache
+from libs.paging.prefix_cache import PrefixChanges, PrefixJournal
+from tests.libs.paging.fake_engine import OTHER_TENANT, FakeEngine, ids
+
+
+@pytest.mark.parametrize("windows", [(0,), (0, 512), (0, 100)])
+@pytest.mark.parametrize("length", [255, 256, 257, 300, 512, 700, 1_024, 1_279])
+def test_a_route_is_reused_at_its_end_last_page_and_last_chunk(windows: tuple[int, ...], length: int) -> None:
+    engine = FakeEngine(windows)
+    engine.generate(ids(length))
+    for shared in (length, length // 16 * 16, length // 256 * 256):
+        assert engine.reserve(ids(shared) + ids(4, 5_000)).end == shared
+    assert engine.reserve(ids(length), namespace=OTHER_TENANT).end == 0
+    assert engine.reserve(ids(length)[::-1]).end == 0
+
+
+@pytest.mark.parametrize(("shared", "cached"), [(100, 0), (530, 0), (550, 544), (700, 688), (900, 896)])
+def test_a_page_is_reused_only_if_its_sliding_window_is_still_cached(shared: int, cached: int) -> None:
+    engine = FakeEngine(windows=(0, 32))
+    engine.generate(ids(1_000))  # The sliding-window group keeps the positions from 512 on.
+    assert engine.generate(ids(shared) + ids(20, 5_000)) == cached
+
+
+def test_a_hash_collision_does_not_cause_a_false_match(monkeypatch: pytest.MonkeyPatch) -> None:
+    chunk = SimpleNamespace(hash="ab" * 32)
+    monkeypatch.setattr(pool, "chunks_after", lambda root, tokens: [chunk] * (len(tokens) // 256))
+    monkeypatch.setattr(prefix_cache, "node_hash", lambda parent, tokens: chunk.hash)
+    engine = FakeEngine()
+    engine.generate(ids(512))
+    assert engine.reserve(ids(513, 1)).end == 0
+
+
+def test_the_journal_gives_differences_while_it_can_and_snapshots_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_cache, "_JOURNAL_LENGTH", 2)
+    journal = PrefixJournal()
+    journal.add(1, "a", 256, "model")
+    journal.add(1, "b", 512, "model")
+    journal.remove(1, "a")
+    assert journal.changes_since(1) == PrefixChanges(3, {"b": (512, "model")}, ("a",))
+    assert journal.changes_since(3) == PrefixChanges(3, {}, ())
+    for version in (None, 0, 4):
+        assert journal.changes_since(version) == PrefixChanges(3, {"b": (512, "model")}, (), snapshot=True)
