@@ -296,7 +296,9 @@ class Admission:
         if match is None or match.end <= route.end or match.route is route:
             return
         replacements = self._count_replacements(match)
-        if any(count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)):
+        if any(
+            count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)
+        ):
             return
         self._give_replacements(match, replacements)
         accounting.finish_copies(reservation)

@@ -15,7 +15,7 @@ from libs.continuation.chain import CHUNK_TOKENS
 from libs.controller.protocol import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
 from libs.controller.worker import events
 from libs.paging.ranges import CheckpointRange
-from libs.paging.tables import NodeFill
+from libs.paging.tables import ChunkPages
 from libs.simulation.core import workload
 from libs.simulation.core.event_queue import Action
 from libs.simulation.core.schedule import RequestSpec, WorkerSpec
@@ -151,11 +151,11 @@ class Engine:
 
     # --- Restore ---
 
-    def _begin_restore(self, job: _Job, fills: list[NodeFill]) -> None:
+    def _begin_restore(self, job: _Job, fills: list[ChunkPages]) -> None:
         self._host.feed(events.FetchStarted(job.assignment))
         self._fetch_next(job, fills)
 
-    def _fetch_next(self, job: _Job, fills: list[NodeFill]) -> None:
+    def _fetch_next(self, job: _Job, fills: list[ChunkPages]) -> None:
         tier = self._env.storage.nearest_tier(self._spec.name, fills[0].node.chunk.hash) if fills else None
         if tier is None:
             self._end_restore(job)
@@ -163,7 +163,7 @@ class Engine:
         delay_ms = TIER_LATENCY_MS + len(fills[0].tokens) * self._ms_per_token(tier.name.lower())
         self._schedule_step(job, delay_ms, self._on_fetched, fills, tier)
 
-    def _on_fetched(self, job: _Job, fills: list[NodeFill], tier: Tier) -> None:
+    def _on_fetched(self, job: _Job, fills: list[ChunkPages], tier: Tier) -> None:
         fill, *remaining = fills
         if not self._env.storage.read(self._spec.name, fill.node.chunk.hash, tier):
             self._end_restore(job)

@@ -6,20 +6,20 @@ from collections.abc import Callable, Collection, Sequence
 
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, Offer, Pages, Tier
-from libs.paging.admission import Wanted
+from libs.paging.admission import AllocationRequest
 from libs.paging.errors import IntegrityError
 from libs.paging.pool import PagePool
 from libs.paging.ranges import CheckpointRange
-from libs.paging.route import Continuation
+from libs.paging.route import Namespace
 from libs.paging.sizing import GroupSpec, PageSizes
-from libs.paging.tables import NodeFill
+from libs.paging.tables import ChunkPages
 from libs.simulation.checks.invariants import Invariant
 from libs.simulation.checks.pages import PageChecker
 from libs.simulation.core.event_queue import EventQueue
 from libs.simulation.core.schedule import WorkerSpec
 from libs.simulation.core.workload import CHAIN_ROOT, FINGERPRINT, GROUP
 
-_CONTINUATION = Continuation(FINGERPRINT, CHAIN_ROOT, "owner")
+_NAMESPACE = Namespace(FINGERPRINT, CHAIN_ROOT, "owner")
 
 
 class KVCache:
@@ -33,11 +33,11 @@ class KVCache:
         self._restorable: dict[AssignmentId, tuple[Node, ...]] = {}
 
     def pages(self) -> Pages:
-        return self._pool.largest()
+        return self._pool.pages()[GROUP]
 
     def prefixes(self) -> dict[str, int]:
         """Return the length of every cached prefix, by hash."""
-        return {prefix_hash: end for prefix_hash, (end, _) in self._pool.changes(None).came.items()}
+        return {prefix_hash: end for prefix_hash, (end, _) in self._pool.changes_since(None).added.items()}
 
     # --- Reservations ---
 
@@ -48,13 +48,13 @@ class KVCache:
             required = min(offer.candidate.cached_tokens, request.processed)
         elif offer.chain:
             required = offer.chain[0].chunk.start
-        allocation = Wanted(_CONTINUATION, request.tokens, request.max_new_tokens, required, offer.chain)
+        allocation = AllocationRequest(_NAMESPACE, request.tokens, request.max_new_tokens, required, offer.chain)
         reserved = self._pool.reserve(offer.assignment, allocation, self._now_s())
-        self._restorable[offer.assignment] = reserved.restore
-        cached_pages = -(-reserved.resident // self._page_tokens)
+        self._restorable[offer.assignment] = reserved.chunks_to_restore
+        cached_pages = -(-reserved.cached_tokens // self._page_tokens)
         self._checker.allocated(self._table(offer.assignment)[cached_pages:])
         self._check_accounting()
-        return reserved.resident
+        return reserved.cached_tokens
 
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
         """Release a reservation and return the ranges that are now ready to be checkpointed."""
@@ -70,7 +70,7 @@ class KVCache:
         if not pages.evictable:
             return False
         tokens = (pages.free + pages.evictable) * self._page_tokens
-        self._pool.reserve(assignment, Wanted(_CONTINUATION, (0,), tokens), self._now_s())
+        self._pool.reserve(assignment, AllocationRequest(_NAMESPACE, (0,), tokens), self._now_s())
         self._checker.allocated(self._table(assignment))
         self._pool.release(assignment, self._now_s())
         self._check_accounting()
@@ -85,27 +85,27 @@ class KVCache:
 
     # --- Restore ---
 
-    def begin_restore(self, assignment: AssignmentId) -> list[NodeFill]:
+    def begin_restore(self, assignment: AssignmentId) -> list[ChunkPages]:
         """Return the offered chunks that extend the cached prefix, each with its destination pages."""
         nodes = self._restorable[assignment]
         return list(self._pool.plan_restore(assignment, nodes)) if nodes else []
 
-    def load(self, assignment: AssignmentId, fill: NodeFill) -> None:
+    def load(self, assignment: AssignmentId, chunk: ChunkPages) -> None:
         """Write one restored chunk to its pages."""
-        (destination,) = fill.fills
-        self._checker.write(destination.pages, fill.tokens)
-        self._pool.landed(assignment, fill)
+        (destination,) = chunk.groups
+        self._checker.write(destination.pages, chunk.tokens)
+        self._pool.mark_loaded(assignment, chunk)
 
     def end_restore(self, assignment: AssignmentId, loaded_tokens: int) -> int:
         """End a complete or partial restore and return the length of the cached prefix."""
-        return self._pool.restored(assignment, loaded_tokens)
+        return self._pool.finish_restore(assignment, loaded_tokens)
 
     # --- Prefill and decode ---
 
     def awaited_tokens(self, assignment: AssignmentId, running: Collection[AssignmentId]) -> int:
         """Return the length of the prefix that an earlier assignment in `running` is about to compute, or 0."""
-        awaited = self._pool.awaits(assignment, [other for other in self._restorable if other not in running])
-        return awaited.boundary if awaited else 0
+        awaited = self._pool.pending_prefix(assignment, [other for other in self._restorable if other not in running])
+        return awaited.end if awaited else 0
 
     def begin_prefill(self, assignment: AssignmentId) -> int:
         """Adopt the longest prefix that is cached by now, copy its partial last page, and return its length."""
@@ -124,7 +124,7 @@ class KVCache:
         self._checker.check_contents(table, tokens[:start])
         self._checker.write(table, tokens, start)
         self._pool.computed(assignment, len(tokens))
-        return self._pool.progress(assignment, sampled)
+        return self._pool.append_tokens(assignment, sampled)
 
     # --- Checkpoints ---
 
@@ -139,12 +139,12 @@ class KVCache:
         def end_capture() -> None:
             self._checker.check_contents(pages, token_range.tokens)
             self._checker.quiesced(token_range.hash)
-            lease.release()
+            self._pool.end_lease(lease)
 
         return end_capture
 
     def end_checkpoint(self, token_range: CheckpointRange, durable: bool) -> None:
-        self._pool.settled(token_range, durable=durable)
+        self._pool.settle_checkpoint(token_range, durable=durable)
 
     # --- Checks ---
 

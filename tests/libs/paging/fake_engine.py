@@ -88,9 +88,7 @@ class FakeEngine:
         self._memory = {group.name: [[(-1, 0)] * page_size for _ in range(group.pages)] for group in groups}
         self._request_numbers = itertools.count(1)
 
-    def reserve(
-        self, prompt: Sequence[int], max_new_tokens: int = 1, namespace: Namespace = TENANT, **options
-    ) -> Job:
+    def reserve(self, prompt: Sequence[int], max_new_tokens: int = 1, namespace: Namespace = TENANT, **options) -> Job:
         self.now_s += 1
         assignment = AssignmentId(str(next(self._request_numbers)), 1)
         request = AllocationRequest(namespace, tuple(prompt), max_new_tokens, **options)

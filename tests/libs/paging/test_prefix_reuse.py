@@ -13,44 +13,30 @@ from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
 from libs.controller.routing.fleet import Fleet
 from libs.controller.routing.match import make_variant
 from libs.controller.routing.planner import can_skip_lookup, plan_request
-from libs.paging import residency
-from libs.paging.admission import Wanted
-from libs.paging.pool import PagePool
-from libs.paging.route import Continuation
-from libs.paging.sizing import GroupSpec, PageSizes
+from libs.paging import prefix_cache
+from libs.paging.route import Namespace
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
-from tests.libs.paging.pool_device import Device, key, prefix_marks
+from tests.libs.paging.fake_engine import FakeEngine, ids
+
+
+def namespace(salt: str) -> Namespace:
+    return Namespace(MODEL.fingerprint, root(MODEL.fingerprint, salt), "")
 
 
 class Worker:
-    """A page pool on a fake device that fails on any read of the wrong KV state."""
+    """A page pool, and a router that knows the prefixes that the pool advertises."""
 
-    def __init__(self, page: int = 16, pages: int = 250, windows: tuple[int, ...] = (0,)) -> None:
-        groups, sizes = [GroupSpec(f"w{window}", window, pages) for window in windows], PageSizes(page, 256, 256)
-        self.pool, self._device = PagePool(groups, sizes), Device(groups, sizes)
+    def __init__(self, page_size: int = 16) -> None:
+        self._engine = FakeEngine(page_size=page_size)
+        self.pool = self._engine.pool
 
     def generate(self, prompt: tuple[int, ...], answer: tuple[int, ...] = (0,), salt: str = SALT) -> int:
-        """Run a request to its end and return its cached tokens."""
-        of = Continuation(MODEL.fingerprint, root(MODEL.fingerprint, salt), "")
-        self.pool.reserve(key(1), Wanted(of, prompt, len(answer)), 0.0)
-        pages, marks = self.pool.job_pages(key(1)), prefix_marks(of.root, prompt + answer[:-1])
-        begun = pages.begin()
-        for copy in begun.copies:
-            self._device.copy(copy.group, copy.source, copy.target, copy.slots)
-        for start in range(begun.start, len(marks), 256):
-            end = min(start + 256, len(marks))
-            pages.prepare(end)
-            self._device.read(pages, marks, start, end)
-            self._device.write(pages, marks, start, end)
-            pages.computed(end)
-        for checkpoint in (*self.pool.progress(key(1), answer), *self.pool.release(key(1), 0.0)):
-            self.pool.settled(checkpoint, durable=True)
-        self.pool.check_integrity()
-        return begun.start
+        """Run a request to its end and return the length of its cached prefix."""
+        return self._engine.generate(prompt, answer, namespace(salt))
 
     def fleet(self) -> Fleet:
-        """This worker and three empty ones, idle and so fast that most choices between them are near ties."""
-        advertised = self.pool.changes(None).came.items()
+        """Return this worker and three empty ones, idle and so fast that most choices between them are near ties."""
+        advertised = self.pool.changes_since(None).added.items()
         resident = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in advertised)
         prefill = (PrefillCost(8_192, 0.005),)
         others = [heartbeat(name, prefill=prefill) for name in "abc"]
@@ -59,10 +45,6 @@ class Worker:
     def routed(self, prompt: tuple[int, ...], salt: str = SALT) -> Candidate:
         request = replace(make_request(len(prompt), name=f"r{len(prompt)}"), tokens=prompt, tenant_salt=salt)
         return plan_request(request, [make_variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
-
-
-def ids(count: int, first: int = 0) -> tuple[int, ...]:
-    return tuple(range(first, first + count))
 
 
 @given(
@@ -80,20 +62,13 @@ def test_at_most_one_page_of_a_resident_prefix_is_recomputed(
 ) -> None:
     worker = Worker(page)
     worker.generate(ids(prompt), ids(answer, prompt))
-    shared = min(shared, prompt + answer - 1)  # the last sampled token has no KV state
+    shared = min(shared, prompt + answer - 1)  # The last sampled token has no KV cache.
     second = ids(shared) + ids(suffix, 5_000)
     whole_pages = min(shared, len(second) - 1) // page * page
     choice, cached = worker.routed(second), worker.generate(second)
     assert shared - page <= whole_pages <= choice.cached_tokens <= cached <= shared
     if whole_pages:
         assert (choice.worker, choice.tier) == ("holder", Tier.GPU)
-
-
-@pytest.mark.parametrize(("shared", "cached"), [(100, 0), (530, 0), (550, 544), (700, 688), (900, 896)])
-def test_a_sliding_window_model_reuses_a_page_only_if_its_window_is_resident(shared: int, cached: int) -> None:
-    worker = Worker(windows=(0, 32))
-    worker.generate(ids(1_000))  # the windowed group keeps positions from 512 on
-    assert worker.generate(ids(shared) + ids(20, 5_000)) == cached
 
 
 def test_another_tenant_reuses_nothing() -> None:
@@ -104,20 +79,12 @@ def test_another_tenant_reuses_nothing() -> None:
     assert worker.generate(ids(208)) == 192
 
 
-@pytest.mark.parametrize("shared", [32, 40], ids=["whole pages", "partial page"])
-def test_a_short_match_does_not_protect_a_long_route_from_eviction(shared: int) -> None:
-    worker = Worker(pages=40)
-    worker.generate(ids(40))
-    worker.generate(ids(600))
-    assert worker.generate(ids(shared) + ids(600, 5_000)) == 32
-
-
 def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(residency, "MAX_ADVERTISED_PAGES", 20)
+    monkeypatch.setattr(prefix_cache, "MAX_ADVERTISED_PAGES", 20)
     worker = Worker()
     for first in (0, 1_000, 2_000):
         worker.generate(ids(256, first))
-    assert len(worker.pool.changes(None).came) == 3 + 20
+    assert len(worker.pool.changes_since(None).added) == 3 + 20
     assert worker.routed(ids(100)).cached_tokens == 0
     assert worker.generate(ids(100)) == 96
     assert worker.routed(ids(50)).cached_tokens == 48

@@ -196,7 +196,8 @@ def test_short_workloads(rng: random.Random, pages: tuple[int, int], num_actions
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("pages", "window_pages", "long_prompts"), [(130, 130, False), (330, 200, False), (400, 160, True), (600, 250, True)]
+    ("pages", "window_pages", "long_prompts"),
+    [(130, 130, False), (330, 200, False), (400, 160, True), (600, 250, True)],
 )
 def test_long_workloads(pages: int, window_pages: int, long_prompts: bool, soak: bool) -> None:
     for seed in range(200 if soak else 8):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
 from libs.controller.protocol import AssignmentId
-from libs.paging.admission import Awaited
+from libs.paging.admission import PendingPrefix
 from libs.paging.pool import PagePool
 from services.worker.engines.paged.job import Job
 
@@ -23,7 +23,7 @@ from services.worker.engines.paged.job import Job
 @dataclass(slots=True)
 class _Follower:
     job: Job
-    prefix: Awaited
+    prefix: PendingPrefix
     timer: asyncio.TimerHandle
     timed_out: bool = False
 
@@ -56,15 +56,15 @@ class PrefillCoalescer:
 
     def prefill_tokens(self) -> list[int]:
         """Return the prompt tokens that each follower must compute after its shared prefix."""
-        return [len(follower.job.request.tokens) - follower.prefix.boundary for follower in self._followers.values()]
+        return [len(follower.job.request.tokens) - follower.prefix.end for follower in self._followers.values()]
 
     def submit(self, job: Job) -> None:
         """Start the job now, or hold it if an earlier request is producing a prefix that it can reuse."""
-        prefix = self._pool.awaits(job.assignment)
+        prefix = self._pool.pending_prefix(job.assignment)
         if prefix is None:
             self._start_job(job)
             return
-        timeout_s = self._estimate_ms([prefix.boundary - job.cached_tokens]) / 1e3
+        timeout_s = self._estimate_ms([prefix.end - job.cached_tokens]) / 1e3
         timer = asyncio.get_running_loop().call_later(timeout_s, self._on_timeout, job.assignment)
         self._followers[job.assignment] = _Follower(job, prefix, timer)
 
@@ -79,7 +79,7 @@ class PrefillCoalescer:
         """Start the followers that no longer need to wait. Call this after every step, restore and release."""
         if self._followers:
             prefixes = {assignment: follower.prefix for assignment, follower in self._followers.items()}
-            for assignment in self._pool.stirred(prefixes):
+            for assignment in self._pool.followers_to_recheck(prefixes):
                 self._recheck(assignment)
 
     def _on_timeout(self, assignment: AssignmentId) -> None:
@@ -88,13 +88,13 @@ class PrefillCoalescer:
 
     def _recheck(self, assignment: AssignmentId) -> None:
         follower = self._followers[assignment]
-        prefix = self._pool.awaits(assignment, without=self._restoring if follower.timed_out else ())
+        prefix = self._pool.pending_prefix(assignment, ignore=self._restoring if follower.timed_out else ())
         if prefix is not None:
             follower.prefix = prefix
             return
         self.remove(assignment)
         job = follower.job
         # A follower that gave up on a slow restore computes the prefix itself, and queue estimates must show that.
-        if not follower.timed_out or self._pool.has(follower.prefix.hash):
-            job = replace(job, cached_tokens=max(job.cached_tokens, follower.prefix.boundary))
+        if not follower.timed_out or self._pool.is_cached(follower.prefix.hash):
+            job = replace(job, cached_tokens=max(job.cached_tokens, follower.prefix.end))
         self._start_job(job)

@@ -13,12 +13,12 @@ from libs.continuation.objects import ObjectView
 from libs.continuation.tenancy import owner
 from libs.controller.catalog_facts import Node
 from libs.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, Resident, Tier, TierCost
-from libs.paging.admission import Wanted
+from libs.paging.admission import AllocationRequest
 from libs.paging.errors import PrefixGoneError, ReservationError
 from libs.paging.pool import PagePool
-from libs.paging.route import Continuation
+from libs.paging.route import Namespace
 from libs.paging.sizing import GroupSpec, PageSizes
-from libs.paging.tables import GroupPages, NodeFill
+from libs.paging.tables import ChunkPages, GroupPages
 from libs.service.logs import get_logger
 from services.worker.engines.base import (
     AdmissionError,
@@ -74,7 +74,7 @@ class PagedEngine(Engine):
         # For each assignment being restored: the prompt tokens left to prefill afterwards.
         self._restoring: dict[AssignmentId, int] = {}
         # For each planned restore: the destination pages, by chunk hash.
-        self._load_targets: dict[AssignmentId, dict[str, NodeFill]] = {}
+        self._load_targets: dict[AssignmentId, dict[str, ChunkPages]] = {}
         self._coalescer = PrefillCoalescer(self.pool, self._restoring.keys(), self._start_job, self._estimate_queue_ms)
 
     # --- Supplied by subclasses ---
@@ -136,18 +136,20 @@ class PagedEngine(Engine):
         chain: Sequence[Node] = (),
     ) -> Reservation:
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
-        namespace = Continuation(fingerprint, root(fingerprint, salt), owner(salt))
-        allocation = Wanted(namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain))
+        namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))
+        allocation = AllocationRequest(
+            namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain)
+        )
         try:
             reserved = self.pool.reserve(assignment, allocation, time.monotonic())
         except PrefixGoneError as error:
             raise AdmissionError(DeclineReason.PREFIX_GONE, str(error)) from error
         except ReservationError as error:
             raise AdmissionError(DeclineReason.INSUFFICIENT_PAGES, str(error)) from error
-        self._jobs[assignment] = Job(assignment, request, self.pool.job_pages(assignment), reserved.resident)
-        if reserved.restore:
-            self._restoring[assignment] = len(request.tokens) - reserved.restore[-1].chunk.end
-        return Reservation(reserved.resident, reserved.restore)
+        self._jobs[assignment] = Job(assignment, request, self.pool.job_pages(assignment), reserved.cached_tokens)
+        if reserved.chunks_to_restore:
+            self._restoring[assignment] = len(request.tokens) - reserved.chunks_to_restore[-1].chunk.end
+        return Reservation(reserved.cached_tokens, reserved.chunks_to_restore)
 
     def submit(self, assignment: AssignmentId) -> None:
         was_restoring = self._restoring.pop(assignment, None) is not None
@@ -196,7 +198,7 @@ class PagedEngine(Engine):
             batch.append(event)
             if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
                 new_tokens = event.tokens if isinstance(event, TokensGenerated) else ()
-                completed = self.pool.progress(event.assignment, new_tokens)
+                completed = self.pool.append_tokens(event.assignment, new_tokens)
                 batch += [RangeCompleted(event.assignment, token_range) for token_range in completed]
         self._sink(batch)
         self._coalescer.start_ready_jobs()
@@ -210,12 +212,12 @@ class PagedEngine(Engine):
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         target = self._load_targets[assignment][chunk.node.chunk.hash]
-        await self._write_pages(target.fills, objects)
-        self.pool.landed(assignment, target)
+        await self._write_pages(target.groups, objects)
+        self.pool.mark_loaded(assignment, target)
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
         del self._load_targets[assignment]
-        cached_tokens = self.pool.restored(assignment, end)
+        cached_tokens = self.pool.finish_restore(assignment, end)
         self._jobs[assignment] = replace(self._jobs[assignment], cached_tokens=cached_tokens)
         return cached_tokens
 
@@ -228,10 +230,10 @@ class PagedEngine(Engine):
         try:
             return {pages.group: self._read_pages(pages) for pages in lease.groups if pages.group not in skip_groups}
         finally:
-            lease.release()
+            self.pool.end_lease(lease)
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
-        self.pool.settled(token_range, durable=durable)
+        self.pool.settle_checkpoint(token_range, durable=durable)
 
     def take_evicted(self) -> Sequence[CheckpointRange]:
         return self.pool.take_evicted()
@@ -245,25 +247,23 @@ class PagedEngine(Engine):
         return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._restoring.values()])
 
     def stats(self) -> EngineStats:
-        # Copy first: the step loop's thread may add a reason during the iteration.
-        evicted = {reason.value: count for reason, count in dict(self.pool.evictions.pages).items()}
-        return EngineStats(self.pool.pages(), evicted, len(self._coalescer), self.pool.late)
+        return EngineStats(self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), self.pool.late_events)
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
-        changes = self.pool.changes(version)
-        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.came.items())
-        return ResidencyUpdate(changes.version, added, changes.went, changes.snapshot)
+        changes = self.pool.changes_since(version)
+        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
+        return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
 
     def inflight_prefixes(self) -> Sequence[Resident]:
         costs = self.prefill_costs()
         prefixes = []
-        for prefix in self.pool.inflight():
+        for prefix in self.pool.inflight_prefixes():
             ms_per_token = prefill_ms_per_token(costs, prefix.end) if costs else _UNMEASURED_MS_PER_TOKEN
             arrival_ms = prefix.remaining * ms_per_token
             prefixes.append(Resident(prefix.hash, prefix.end, Tier.INFLIGHT, prefix.fingerprint, arrival_ms))
         return prefixes
 
 
-def _without_page_ids(target: NodeFill) -> ChunkLoad:
-    ranges = tuple(GroupRange(pages.group, pages.start, pages.end) for pages in target.fills)
+def _without_page_ids(target: ChunkPages) -> ChunkLoad:
+    ranges = tuple(GroupRange(pages.group, pages.start, pages.end) for pages in target.groups)
     return ChunkLoad(target.node, target.tokens, ranges)

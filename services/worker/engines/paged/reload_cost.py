@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, Tier, TierCost
-from libs.paging.eviction import default_return_cost
+from libs.paging.eviction import default_reload_cost
 
 # RAM and peers are left out because they may have evicted a chunk by the time it is needed.
 _RELIABLE_TIERS = frozenset({Tier.SSD, Tier.OBJECT})
@@ -27,7 +27,7 @@ class ReloadCost:
     def __call__(self, tokens: int, durable_tokens: int) -> float:
         """Return the milliseconds to restore or recompute a prefix whose first `durable_tokens` are stored."""
         if not self._prefill:
-            return default_return_cost(tokens, durable_tokens)
+            return default_reload_cost(tokens, durable_tokens)
         ms_per_token = prefill_ms_per_token(self._prefill, tokens)
         recompute_ms = tokens * ms_per_token
         sources = [cost for cost in self._tiers if cost.tier in _RELIABLE_TIERS]

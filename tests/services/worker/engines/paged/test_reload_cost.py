@@ -9,7 +9,7 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.paging.eviction import default_return_cost
+from libs.paging.eviction import default_reload_cost
 from services.worker.engines.echo.model import LAYOUT
 from services.worker.engines.paged.reload_cost import ReloadCost
 
@@ -26,7 +26,7 @@ def measured(*tiers: TierCost) -> ReloadCost:
 
 
 def test_the_default_applies_until_prefill_is_measured() -> None:
-    assert ReloadCost(LAYOUT)(800, 512) == default_return_cost(800, 512)
+    assert ReloadCost(LAYOUT)(800, 512) == default_reload_cost(800, 512)
 
 
 @pytest.mark.parametrize(("tokens", "expected_ms"), [(200, 200), (1_000, 2_000), (5_000, 10_000)])
