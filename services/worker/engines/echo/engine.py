@@ -28,7 +28,7 @@ from services.worker.engines.base import (
 from services.worker.engines.echo.model import LAYOUT, echo_model, echo_token
 from services.worker.engines.paged.engine import PagedEngine
 from services.worker.engines.paged.job import Job
-from services.worker.engines.paged.scheduler import Batch, Budgets, LaneView, plan, turnover
+from services.worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 from services.worker.settings import WorkerSettings
 
 
@@ -115,7 +115,7 @@ class EchoEngine(PagedEngine):
         if lanes:
             running = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
             waiting = [job.request.max_new_tokens for job in self._waiting]
-            wait_ms += turnover(running, waiting, self._info.lanes, len(upcoming)) * self._decode_step_ms
+            wait_ms += steps_until_free_lane(running, waiting, self._info.lanes, len(upcoming)) * self._decode_step_ms
         return wait_ms
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
@@ -130,7 +130,7 @@ class EchoEngine(PagedEngine):
     # --- Step loop ---
 
     async def _run(self) -> None:
-        budgets = Budgets(self._info.lanes, self._info.max_num_batched_tokens)
+        limits = BatchLimits(self._info.lanes, self._info.max_num_batched_tokens)
         while True:
             self._end_aborted_jobs()
             if self._closing:
@@ -140,7 +140,7 @@ class EchoEngine(PagedEngine):
                 await self._wakeup.wait()
                 continue
             views = [LaneView(index, lane.pending, lane.admission_order) for index, lane in self._lanes.items()]
-            batch = plan(views, [len(job.request.tokens) for job in self._waiting], budgets)
+            batch = schedule(views, [len(job.request.tokens) for job in self._waiting], limits)
             self._emit([self._fill_lane(index) for index in batch.refills])
             self._emit(await self._step(batch))
 
@@ -161,7 +161,7 @@ class EchoEngine(PagedEngine):
     async def _step(self, batch: Batch) -> list[EngineEvent]:
         tokens_by_lane = dict.fromkeys(batch.decodes, 1)
         # The batch was planned for whole prompts, before their cached prefixes were known.
-        tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prompts}
+        tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prefills}
         prefill_ms = decode_ms = 0.0
         for index, tokens in tokens_by_lane.items():
             lane = self._lanes[index]

@@ -12,22 +12,16 @@ from libs.continuation.objects import ObjectView
 from libs.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from libs.paging.tables import GroupPages
 from services.worker.engines.base import EngineEvent, EngineInfo, GroupKV, JobEnded, RangeCompleted
+from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.device import explain_cuda_errors
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.grammars import MaskFactory
-from services.worker.engines.native.runtime.kv import KVStore
+from services.worker.engines.native.runtime.costs import has_converged
 from services.worker.engines.native.runtime.loop import DeviceLoop
-from services.worker.engines.native.runtime.measurements import (
-    ahead_ms,
-    prefill_timings,
-    steady,
-    step_ms,
-    whole_prompts,
-)
+from services.worker.engines.native.runtime.sampling import MaskFactory
 from services.worker.engines.native.upload import Uploader
 from services.worker.engines.paged.engine import PagedEngine
 from services.worker.engines.paged.job import Job
-from services.worker.engines.paged.scheduler import Budgets, turnover
+from services.worker.engines.paged.scheduler import BatchLimits
 
 _WARMUP_LONG_PROMPT = 300
 _WARMUP_SHORT_PROMPT = 16
@@ -52,7 +46,7 @@ class NativeEngine(PagedEngine):
         self,
         info: EngineInfo,
         model: LoadedModel,
-        kv: KVStore,
+        kv: KVCache,
         *,
         threads: int,
         max_jobs: int,
@@ -64,7 +58,7 @@ class NativeEngine(PagedEngine):
         self.loop = DeviceLoop(
             model,
             kv,
-            Budgets(info.lanes, info.max_num_batched_tokens),
+            BatchLimits(info.lanes, info.max_num_batched_tokens),
             self._emit,
             max_context=info.model.max_context,
             threads=threads,
@@ -77,12 +71,10 @@ class NativeEngine(PagedEngine):
         return self._uploader.meter
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
-        costs = whole_prompts(prefill_timings(self.loop.measurements()), self._info.max_num_batched_tokens)
-        return tuple(PrefillCost(length, ms_per_token) for length, ms_per_token in costs)
+        return self.loop.costs().prefill_table()
 
     def decode_costs(self) -> Sequence[DecodeCost]:
-        timings = self.loop.measurements().decode_step_ms
-        return tuple(DecodeCost(lanes, timing.recent_ms) for lanes, timing in sorted(timings.items()))
+        return self.loop.costs().decode_table()
 
     # --- PagedEngine hooks ---
 
@@ -100,13 +92,7 @@ class NativeEngine(PagedEngine):
         self.loop.cancel(assignment)
 
     def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
-        """Add the prefill work ahead of a new job to the decode steps until a lane is free."""
-        state, lanes = self.loop.measurements(), self._info.lanes
-        wait_ms = ahead_ms(state, upcoming, self._info.max_num_batched_tokens)
-        if state.running_budgets:
-            steps = turnover(state.running_budgets, state.waiting_budgets, lanes, len(upcoming))
-            wait_ms += steps * step_ms(state.decode_step_ms, lanes)
-        return wait_ms
+        return self.loop.queue_ms(upcoming)
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         await self._uploader.upload(targets, objects)
@@ -124,9 +110,9 @@ class NativeEngine(PagedEngine):
         """
         with explain_cuda_errors(self.kv.device):
             async with asyncio.timeout(_WARMUP_TIMEOUT_S):
-                await self._uploader.probe(self._info.layout)
+                await self._uploader.probe()
                 await self._measure_steps()
-        self.loop.warmed()
+        self.loop.finish_warm_up()
 
     async def _measure_steps(self) -> None:
         lanes = self._info.lanes
@@ -135,7 +121,7 @@ class NativeEngine(PagedEngine):
         long_prompt = min(_WARMUP_LONG_PROMPT, capacity_tokens // 2, max_prompt)
         short_prompt = min(_WARMUP_SHORT_PROMPT, capacity_tokens // (4 * lanes), max_prompt)
         durations: list[float] = []
-        while long_prompt > 1 and not steady(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
+        while long_prompt > 1 and not has_converged(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
             started = time.monotonic()
             await self._run_dummy_batch(1, long_prompt)
             durations.append(time.monotonic() - started)

@@ -14,14 +14,14 @@ from libs.controller.catalog_facts import Model
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from services.worker.engines.base import EngineInfo, catalog_groups
+from services.worker.engines.native.attention.kv_cache import KVCache, split_budget
 from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from services.worker.engines.native.engine import NativeEngine
-from services.worker.engines.native.malloc import bound_arenas
+from services.worker.engines.native.malloc import limit_arenas
 from services.worker.engines.native.model.errors import ModelError
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
 from services.worker.engines.native.model.source import resolve
-from services.worker.engines.native.runtime.grammars import MaskFactory
-from services.worker.engines.native.runtime.kv import KVStore, size_pages
+from services.worker.engines.native.runtime.sampling import MaskFactory
 from services.worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -48,7 +48,7 @@ def build_native_engine(
     Raises:
         StartError: If the KV cache does not fit.
     """
-    bound_arenas()
+    limit_arenas()
     with explain_cuda_errors(model.device):
         kv = _allocate_kv_cache(settings, model)
         context = _max_context(settings, model, kv)
@@ -82,10 +82,10 @@ def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
         return folder, load(folder, settings.device, settings.dtype)
 
 
-def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVStore:
+def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:
     layout = model.identity.layout
     try:
-        budget = size_pages(
+        pages = split_budget(
             layout,
             choose_kv_cache_bytes(settings, model.device),
             settings.page_size,
@@ -95,10 +95,10 @@ def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVStore:
         )
     except ValueError as error:
         raise StartError(str(error), remedy="raise the setting kv_cache_bytes") from error
-    return KVStore(layout, budget.pages, settings.page_size, model.device)
+    return KVCache(layout, pages, settings.page_size, model.device)
 
 
-def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVStore) -> int:
+def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> int:
     """Limit the context to what the KV cache can hold, so that routers reject longer requests at once."""
     full_attention_pages = [kv.pages[group.name] for group in kv.layout.groups if group.window is None]
     capacity_tokens = min(full_attention_pages or kv.pages.values()) * kv.page_size

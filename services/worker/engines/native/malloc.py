@@ -1,9 +1,8 @@
-"""Keeps the C allocator from taking ever more of the host's memory.
+"""Limit glibc's malloc arenas, so that a worker's resident memory does not keep growing.
 
-glibc gives each thread that finds the others busy an arena of its own, up to eight a core; what is freed in one arena
-serves no other. A worker's threads come and go (restores, checkpoints, the device loop), its buffers wander from one
-to the other, and the resident set grows for hours while what is in use stays the same. Two arenas are enough: a
-worker's bytes are moved in few, large allocations. Where the C library is another, nothing is done.
+glibc creates up to eight arenas per core, and memory freed in one cannot be reused by another. Restore and checkpoint
+buffers pass between threads, so the resident set would grow for hours at constant load. Two arenas cause little
+contention, because the worker makes few, large allocations.
 """
 
 from __future__ import annotations
@@ -11,13 +10,12 @@ from __future__ import annotations
 import ctypes
 import os
 
-ARENAS = 2
-_M_ARENA_MAX = -8
-"""mallopt(3)."""
+MAX_ARENAS = 2
+_M_ARENA_MAX = -8  # The parameter number for mallopt(3).
 
 
-def bound_arenas() -> bool:
-    """Whether it was done: no arena more is made, what there is stays. MALLOC_ARENA_MAX, where set, is left to rule."""
+def limit_arenas() -> bool:
+    """Limit new arenas and return True, unless MALLOC_ARENA_MAX is set or the C library does not support it."""
     if "MALLOC_ARENA_MAX" in os.environ:
         return False
     try:
@@ -25,4 +23,4 @@ def bound_arenas() -> bool:
     except AttributeError:
         return False
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
-    return bool(mallopt(_M_ARENA_MAX, ARENAS))
+    return bool(mallopt(_M_ARENA_MAX, MAX_ARENAS))

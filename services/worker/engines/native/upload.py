@@ -1,153 +1,137 @@
-"""Verified objects into pages, fragment by fragment, on one transfer thread.
+"""Copy restored KV cache objects from host memory into device pages, on a thread that does not block decode.
 
-The pipeline is the same everywhere: stage a fragment, write its pieces, give the buffer back. Where the device is the
-host, the staged fragment is the mapped file itself and nothing is copied twice; elsewhere a second thread copies the
-next fragments into a ring of pinned buffers while this one uploads, so that an object may be larger than the ring.
-
-A call returns when the last write is complete on the device; `abort` ends it after the fragment under way (the pages
-then hold parts of a node that never landed).
+An object is copied in *fragments* of bounded size, so that a cancellation takes effect quickly. On a CPU the fragments
+are read in place. On CUDA a second thread stages the next fragments in pinned buffers while the current one uploads.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from typing import Protocol, cast
+from dataclasses import dataclass, replace
+from itertools import product
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from libs.chunks.cost import CostMeter, ReadCost
-from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.objects import ObjectView
 from libs.paging.tables import GroupPages
-from services.worker.engines.native.fragments import Fragment, Piece, fragments
+from services.worker.engines.native.attention.kv_cache import KVCache
 
-_GUESS = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
+_INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
 _PROBE_BYTES = 4 << 20
+_RING_BUFFERS = 4
 
 
-class PageWriter(Protocol):
-    """The part of the KV store that restores use (`services.worker.engines.native.runtime.kv.KVStore`)."""
+@dataclass(frozen=True, slots=True)
+class TensorSlice:
+    """Consecutive tokens of one layer's keys (`kind` "k") or values ("v"), and their destination.
 
-    @property
-    def page_size(self) -> int: ...
+    Attributes:
+        data: A host tensor of shape `[tokens, kv_heads, head_dim]`.
+        pages: The destination pages, in token order.
+        offset: The slot of the first token in the first page.
+    """
 
-    @property
-    def device(self) -> torch.device: ...
-
-    def write_rows(
-        self,
-        group: str,
-        pages: Sequence[int],
-        start_in_first_page: int,
-        layer: int,
-        *,
-        keys: Tensor | None = None,
-        values: Tensor | None = None,
-    ) -> None:
-        """Complete on the device when it returns."""
-        ...
+    kind: str
+    layer: int
+    data: Tensor
+    pages: tuple[int, ...]
+    offset: int
 
 
-Staged = Sequence[tuple[Piece, Tensor]]
-"""Pieces with their rows `[rows, kv_heads, head_dim]` on the host."""
+Fragment = list[TensorSlice]
 
 
-class Stager(Protocol):
-    """Brings fragments to where the device can take them from."""
+def split_object(view: ObjectView, target: GroupPages, page_size: int, max_bytes: int) -> Iterator[Fragment]:
+    """Split the target's part of an object into fragments of at most `max_bytes` (or one token), without copying.
 
-    def stream(self, view: ObjectView, parts: Iterator[Fragment]) -> Iterator[Staged]:
-        """In order; what was yielded stays valid until the next is asked for."""
-        ...
+    Raises:
+        ValueError: If the target's range starts before the object or does not fit its pages.
+    """
+    first_row, tokens = target.start - view.metadata.start, target.end - target.start
+    if target.start % page_size or first_row < 0 or not 0 < tokens <= len(target.pages) * page_size:
+        raise ValueError(
+            f"range [{target.start}, {target.end}) does not fit {len(target.pages)} pages of {page_size} tokens "
+            f"and an object that starts at {view.metadata.start}"
+        )
+    slice_tokens = max(1, max_bytes // view.group.tensor_bytes_per_token)
+    fragment: Fragment = []
+    size = 0
+    for layer, kind, start in product(view.group.layers, "kv", range(0, tokens, slice_tokens)):
+        end = min(start + slice_tokens, tokens)
+        data = _tensor(view, f"{kind}.{layer}")[first_row + start : first_row + end]
+        if fragment and size + data.nbytes > max_bytes:
+            yield fragment
+            fragment, size = [], 0
+        pages = target.pages[start // page_size : math.ceil(end / page_size)]
+        fragment.append(TensorSlice(kind, layer, data, pages, start % page_size))
+        size += data.nbytes
+    yield fragment
 
-    def close(self) -> None: ...
 
-
-class InPlace:
-    """The device is the host: pieces are rows of the mapped object."""
-
-    def stream(self, view: ObjectView, parts: Iterator[Fragment]) -> Iterator[Staged]:
-        for fragment in parts:
-            yield [(piece, _rows(view, piece)) for piece in fragment]
-
-    def close(self) -> None:
-        """Nothing to give back."""
+def _tensor(view: ObjectView, name: str) -> Tensor:
+    if view.slot(name).dtype == "bfloat16":  # NumPy has no such type.
+        return torch.from_numpy(view.array(name).view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(view.array(name))
 
 
 class PinnedRing:
-    """`count` pinned buffers of `size` bytes, filled ahead of the upload by a thread of its own."""
+    """A ring of `count` page-locked host buffers of `size` bytes. Tests without a GPU pass `pin=False`."""
 
     def __init__(self, count: int, size: int, pin: bool = True) -> None:
         self._buffers = [torch.empty(size, dtype=torch.uint8, pin_memory=pin) for _ in range(count)]
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="stage")
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="stage")
 
-    def stream(self, view: ObjectView, parts: Iterator[Fragment]) -> Iterator[Staged]:
-        ahead: deque[Future[Staged]] = deque()
-        number = 0
+    def stage(self, fragments: Iterable[Fragment]) -> Iterator[Fragment]:
+        """Yield a pinned copy of each fragment, which is valid until the next one is requested."""
+        pending: deque[Future[Fragment]] = deque()
         try:
-            for fragment in parts:
-                ahead.append(self._pool.submit(self._fill, number % len(self._buffers), view, fragment))
-                number += 1
-                # Every buffer is in use; the one yielded is free again when the next fragment is asked for.
-                if len(ahead) == len(self._buffers):
-                    yield ahead.popleft().result()
-            while ahead:
-                yield ahead.popleft().result()
+            for number, fragment in enumerate(fragments):
+                pending.append(self._executor.submit(self._copy, fragment, number % len(self._buffers)))
+                if len(pending) == len(self._buffers):
+                    yield pending.popleft().result()
+            while pending:
+                yield pending.popleft().result()
         finally:
-            for future in ahead:
-                future.exception()
+            wait(pending)  # The caller may free the source object next.
 
-    def _fill(self, number: int, view: ObjectView, fragment: Fragment) -> Staged:
-        need = sum(piece.nbytes for piece in fragment)
-        buffer = self._buffers[number]
-        if need > buffer.numel():  # a single row larger than a fragment
-            buffer = self._buffers[number] = torch.empty(need, dtype=torch.uint8, pin_memory=buffer.is_pinned())
-        host = buffer.numpy()
-        staged: list[tuple[Piece, Tensor]] = []
-        at = 0
-        for piece in fragment:
-            rows = _rows(view, piece)
-            low = piece.row * (piece.nbytes // piece.rows)
-            raw = view.raw(piece.tensor)[low : low + piece.nbytes]
-            host[at : at + piece.nbytes] = np.frombuffer(raw, np.uint8)
-            staged.append((piece, buffer[at : at + piece.nbytes].view(rows.dtype).view(rows.shape)))
-            at += piece.nbytes
+    def _copy(self, fragment: Fragment, index: int) -> Fragment:
+        sizes, buffer = [part.data.nbytes for part in fragment], self._buffers[index]
+        if sum(sizes) > len(buffer):  # A single token can exceed the fragment size.
+            buffer = self._buffers[index] = torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=buffer.is_pinned())
+        staged = []
+        for part, raw in zip(fragment, buffer[: sum(sizes)].split_with_sizes(sizes), strict=True):
+            raw.numpy()[:] = part.data.view(torch.uint8).numpy().ravel()  # PyTorch's copy would start more threads.
+            staged.append(replace(part, data=raw.view(part.data.dtype).view(part.data.shape)))
         return staged
 
     def close(self) -> None:
-        self._pool.shutdown(wait=True)
-
-
-def _rows(view: ObjectView, piece: Piece) -> Tensor:
-    slot = view.slot(piece.tensor)
-    array = view.array(piece.tensor)[piece.row : piece.row + piece.rows]
-    if slot.dtype == "bfloat16":
-        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
-    return torch.from_numpy(array)
+        self._executor.shutdown()
 
 
 class Uploader:
-    """Owns the transfer thread; concurrent restores take turns, object by object."""
+    """Owns the transfer thread, on which concurrent restores take turns. `meter` measures the cost of an upload."""
 
-    def __init__(self, kv: PageWriter, fragment_bytes: int = 4 << 20, ring_fragments: int = 4) -> None:
-        self._kv, self._fragment_bytes = kv, fragment_bytes
-        on_host = kv.device.type == "cpu"
-        self._stager: Stager = InPlace() if on_host else PinnedRing(ring_fragments, fragment_bytes)
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="transfer")
-        self.meter = CostMeter(_GUESS)
+    def __init__(self, kv: KVCache, fragment_bytes: int = 4 << 20) -> None:
+        self._kv = kv
+        self._fragment_bytes = fragment_bytes
+        self._ring = None if kv.device.type == "cpu" else PinnedRing(_RING_BUFFERS, fragment_bytes)
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="transfer")
+        self.meter = CostMeter(_INITIAL_COST)
 
     async def upload(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         """Copy each object into its pages. If cancelled, abort the copy and wait until it has stopped writing."""
-        items = [(view, view.group, view.metadata.start, pages) for view, pages in zip(objects, targets, strict=True)]
         abort = threading.Event()
-        copy = self.start(items, abort)
+        copy = asyncio.get_running_loop().run_in_executor(self._executor, self._copy, targets, objects, abort)
         try:
             await asyncio.shield(copy)
         except asyncio.CancelledError:
@@ -157,47 +141,34 @@ class Uploader:
                     await asyncio.wait([copy])
             raise
 
-    def start(
-        self, items: Sequence[tuple[ObjectView, LayerGroup, int, GroupPages]], abort: threading.Event
-    ) -> asyncio.Future[bool]:
-        """Uploads objects given as (view, group, first position, fill). The result: whether all of it was written."""
-        return asyncio.get_running_loop().run_in_executor(self._pool, self._upload, items, abort)
-
-    def _upload(self, items: Sequence[tuple[ObjectView, LayerGroup, int, GroupPages]], abort: threading.Event) -> bool:
+    def _copy(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView], abort: threading.Event) -> None:
         started, size = time.monotonic(), 0
-        for view, group, start, fill in items:
-            parts = fragments(group, start, fill, self._kv.page_size, self._fragment_bytes)
-            for staged in self._stager.stream(view, parts):
+        for target, view in zip(targets, objects, strict=True):
+            fragments = split_object(view, target, self._kv.page_size, self._fragment_bytes)
+            for fragment in self._ring.stage(fragments) if self._ring else fragments:
                 if abort.is_set():
-                    return False
-                for piece, rows in staged:
-                    self._write(fill.group, piece, rows)
-                    size += piece.nbytes
+                    return
+                for part in fragment:
+                    keys, values = (part.data, None) if part.kind == "k" else (None, part.data)
+                    self._kv.write(target.group, part.pages, part.offset, part.layer, keys=keys, values=values)
+                    size += part.data.nbytes
         self.meter.observe(size, (time.monotonic() - started) * 1e3)
-        return True
 
-    def _write(self, group: str, piece: Piece, rows: Tensor) -> None:
-        if piece.kind == "k":
-            self._kv.write_rows(group, piece.pages, piece.slot, piece.layer, keys=rows)
-        else:
-            self._kv.write_rows(group, piece.pages, piece.slot, piece.layer, values=rows)
+    async def probe(self) -> None:
+        """Measure upload latency and bandwidth. This overwrites page 0, so call it before any page is in use."""
+        await asyncio.get_running_loop().run_in_executor(self._executor, self._probe)
 
-    async def probe(self, layout: Layout) -> None:
-        """Measures the device's side, on a page that nobody uses yet: call it before the pages are given out."""
-        await asyncio.get_running_loop().run_in_executor(self._pool, self._probe, layout)
-
-    def _probe(self, layout: Layout) -> None:
-        group = layout.groups[0]
-        shape = (self._kv.page_size, group.kv_heads, group.head_dim)
-        zeros = torch.zeros(shape, dtype=cast("torch.dtype", getattr(torch, group.dtype)))
-        one = zeros.numel() * zeros.element_size()
-        for count in (1, 1, _PROBE_BYTES // one):
+    def _probe(self) -> None:
+        group = self._kv.layout.groups[0]
+        zeros = torch.zeros_like(self._kv.keys[group.layers[0]][0], device="cpu")
+        for count in (1, 1, _PROBE_BYTES // zeros.nbytes):
             started = time.monotonic()
             for _ in range(count):
-                self._kv.write_rows(group.name, (0,), 0, group.layers[0], keys=zeros)
-            self.meter.observe(count * one, (time.monotonic() - started) * 1e3)
+                self._kv.write(group.name, (0,), 0, group.layers[0], keys=zeros)
+            self.meter.observe(count * zeros.nbytes, (time.monotonic() - started) * 1e3)
 
     def close(self) -> None:
-        """After it nothing writes to a page. Blocks until the upload under way has ended."""
-        self._pool.shutdown(wait=True, cancel_futures=True)
-        self._stager.close()
+        """Wait for the current upload and drop the queued ones. No page is written afterwards."""
+        self._executor.shutdown(cancel_futures=True)
+        if self._ring:
+            self._ring.close()

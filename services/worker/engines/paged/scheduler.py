@@ -1,17 +1,13 @@
-"""The iteration policy: which lanes get how many tokens next. Pure; the device loop obeys.
+"""The continuous batching policy: which jobs run in the next step, and with how many tokens.
 
-A lane either decodes (one token pending) or reads its prompt (more than one pending). Rules, in order:
+A *lane* is a slot in the batch, which a job keeps until it ends. Each step follows these rules:
 
-1. free lanes are refilled from the queue, the lowest lane from the front; lanes never move or swap;
-2. every decoding lane gets one token;
-3. prompts share what is left of the token budget, in order of admission. A multi-lane budget exceeds the number of
-   lanes, so a waiting prompt always gets at least one token per iteration beside any number of decoding lanes: prompts
-   cannot starve, and no decode is ever skipped;
-4. with a single lane, rule 1 alone means that the active decode finishes before a prompt is admitted: nothing
-   interleaves.
+1. Waiting jobs take the free lanes, first come, first served.
+2. Every decoding job gets one token.
+3. Prefilling jobs use the rest of the token budget in order of admission, so a long prompt spans several steps.
 
-Orca (Yu et al., OSDI 2022) for iteration-level scheduling, Sarathi-Serve (Agrawal et al., OSDI 2024) for chunked
-prefill.
+The budget exceeds the number of lanes, so decode is never skipped and the oldest prompt always advances. This follows
+Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et al., OSDI 2024).
 """
 
 from __future__ import annotations
@@ -22,71 +18,78 @@ from heapq import heapify, heapreplace
 
 
 @dataclass(frozen=True, slots=True)
-class Budgets:
-    """`lanes` >= 1; `tokens`: rows per iteration, more than `lanes` where there are several. Raises ValueError."""
+class BatchLimits:
+    """Maximum sequences and tokens in one step (vLLM's `max_num_seqs` and `max_num_batched_tokens`)."""
 
     lanes: int
     tokens: int
 
     def __post_init__(self) -> None:
-        least = 1 if self.lanes == 1 else self.lanes + 1
-        if self.lanes < 1 or self.tokens < least:
+        min_tokens = 1 if self.lanes == 1 else self.lanes + 1
+        if self.lanes < 1 or self.tokens < min_tokens:
             raise ValueError(
-                f"{self.lanes} lanes need a budget of at least {least} tokens per iteration: {self.tokens}"
+                f"{self.lanes} lanes need a budget of at least {min_tokens} tokens per step, got {self.tokens}"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class LaneView:
-    """An occupied lane: tokens it has still to feed before its next one can be drawn, and its place in admission
-    order.
-    """
+    """An occupied lane. Its job must compute `pending` tokens before it can sample; 1 means that it is decoding."""
 
     lane: int
     pending: int
-    admitted: int
+    admission_order: int
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """`refills`: lanes for the first entries of the queue, in order. `prompts`: (lane, tokens), tokens >= 1."""
+    """The work of one step.
+
+    Attributes:
+        refills: The lanes that the first waiting jobs take, in queue order.
+        decodes: The lanes that compute one token.
+        prefills: (lane, number of tokens) for each prompt that advances.
+    """
 
     refills: tuple[int, ...]
     decodes: tuple[int, ...]
-    prompts: tuple[tuple[int, int], ...]
+    prefills: tuple[tuple[int, int], ...]
 
 
-def plan(lanes: Sequence[LaneView], queue: Sequence[int], budgets: Budgets) -> Batch:
-    """The next batch. `queue`: pending tokens of the waiting jobs, front first. Empty only when there is nothing to
-    do.
-    """
-    taken = {view.lane for view in lanes}
-    free = [lane for lane in range(budgets.lanes) if lane not in taken]
-    refills = tuple(free[: len(queue)])
-    newest = max((view.admitted for view in lanes), default=-1)
-    views = [*lanes, *(LaneView(lane, queue[i], newest + 1 + i) for i, lane in enumerate(refills))]
+def schedule(lanes: Sequence[LaneView], waiting: Sequence[int], limits: BatchLimits) -> Batch:
+    """Plan the next step. `waiting` has the prefill length of each queued job, oldest first."""
+    occupied = {view.lane for view in lanes}
+    free = [lane for lane in range(limits.lanes) if lane not in occupied]
+    refills = tuple(free[: len(waiting)])
+    newest = max((view.admission_order for view in lanes), default=-1)
+    views = [*lanes, *(LaneView(lane, waiting[i], newest + 1 + i) for i, lane in enumerate(refills))]
     decodes = tuple(sorted(view.lane for view in views if view.pending == 1))
-    left = budgets.tokens - len(decodes)
-    prompts: list[tuple[int, int]] = []
-    for view in sorted((view for view in views if view.pending > 1), key=lambda view: view.admitted):
-        if left == 0:
+    budget = limits.tokens - len(decodes)
+    prefills: list[tuple[int, int]] = []
+    for view in sorted((view for view in views if view.pending > 1), key=lambda view: view.admission_order):
+        if budget == 0:
             break
-        share = min(view.pending, left)
-        prompts.append((view.lane, share))
-        left -= share
-    return Batch(refills, decodes, tuple(prompts))
+        tokens = min(view.pending, budget)
+        prefills.append((view.lane, tokens))
+        budget -= tokens
+    return Batch(refills, decodes, tuple(prefills))
 
 
-def turnover(running: Sequence[int], waiting: Sequence[int], lanes: int, coming: int = 0) -> int:
-    """Decode steps until there is a lane for one more job, behind those that wait. Of both: steps each may take;
-    `coming`: so many more wait, of which that is not known: as much as the others.
+def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes: int, upcoming: int = 0) -> int:
+    """Predict the decode steps until a new job gets a lane, if every job generates its maximum output.
+
+    Args:
+        running: Remaining output tokens of each running job.
+        waiting: Maximum output tokens of each queued job, oldest first.
+        lanes: Number of lanes.
+        upcoming: Number of further jobs ahead of the new one. They are assumed to be of average length.
     """
     known = [*running, *waiting]
-    queued = [*waiting, *[sum(known) // max(1, len(known))] * coming]
+    queued = [*waiting, *[sum(known) // max(1, len(known))] * upcoming]
     if len(running) + len(queued) < lanes:
         return 0
-    ends = [0] * (lanes - len(running)) + sorted(running)
-    heapify(ends)
+    free_at = [0] * (lanes - len(running)) + sorted(running)
+    heapify(free_at)
     for steps in queued:
-        heapreplace(ends, ends[0] + steps)
-    return ends[0]
+        heapreplace(free_at, free_at[0] + steps)
+    return free_at[0]

@@ -1,6 +1,6 @@
 """Loading a model folder onto a device, ready for paged steps.
 
-transformers builds the modules and reads the weights; the attention is ours by name (`runtime.attention`), and so is
+transformers builds the modules and reads the weights; the attention is ours by name (`attention.backend`), and so is
 the product with the output head, which is part of the numeric recipe:
 
 - `wxt`: logits = (W @ x.T).T. On the CPU, for the few rows of a decode step, the library's own x @ W.T reads
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from libs.continuation.fingerprint import Variant
+from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
 from services.worker.engines.native.model.descriptor import Descriptor, describe, require_family, token_ids
 from services.worker.engines.native.model.errors import (
     ModelFilesError,
@@ -28,7 +29,6 @@ from services.worker.engines.native.model.errors import (
     UnsupportedDeviceError,
 )
 from services.worker.engines.native.model.identity import ModelIdentity, identify
-from services.worker.engines.native.runtime.attention import ATTENTION, RECIPE, StepState, register
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

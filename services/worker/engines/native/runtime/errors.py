@@ -1,23 +1,13 @@
-"""Errors of the device runtime: each carries the value at fault and what to do about it."""
-
-from __future__ import annotations
+"""Errors of the native engine's step loop."""
 
 
-class RuntimeRefusalError(ValueError):
-    """A job that can never run as given: refused at submission, before any lane or device memory is touched."""
-
-
-class RuntimeFullError(RuntimeError):
-    """The runtime already holds its bound of jobs; submit again when one has ended."""
-
-
-class RuntimeClosedError(RuntimeError):
-    """The device loop has ended; no further job can be submitted."""
+class JobRejectedError(ValueError):
+    """A job is invalid, or the step loop is full or closed. Other jobs are not affected."""
 
 
 class NotFiniteError(ArithmeticError):
-    """A row of logits holds NaN: the attention state or the weights are damaged. The job fails, its lane goes on."""
+    """No token can be sampled, because the logits contain NaN or every token is masked."""
 
 
 class DeviceFailedError(RuntimeError):
-    """The device cannot run even a test prompt. The device loop stops and the worker exits."""
+    """The device cannot run even a test prompt. The step loop stops and the worker exits."""

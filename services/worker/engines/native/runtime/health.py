@@ -9,11 +9,11 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterable
 
+from services.worker.engines.native.attention.backend import StepState
+from services.worker.engines.native.attention.kv_cache import KVCache
+from services.worker.engines.native.attention.step import PageTables, Span, build_step
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.attention import StepState
 from services.worker.engines.native.runtime.errors import DeviceFailedError, NotFiniteError
-from services.worker.engines.native.runtime.kv import KVStore
-from services.worker.engines.native.runtime.step import PageTables, Span, build_step
 
 _PROBE_TOKENS = 16
 
@@ -33,9 +33,9 @@ def check_device(model: LoadedModel, job_errors: Iterable[BaseException]) -> Non
         traceback.clear_frames(job_error.__traceback__)
     layout = model.identity.layout
     try:
-        scratch = KVStore(layout, {group.name: 1 for group in layout.groups}, _PROBE_TOKENS, model.device)
+        scratch = KVCache(layout, {group.name: 1 for group in layout.groups}, _PROBE_TOKENS, model.device)
         tables = PageTables(layout, 1, _PROBE_TOKENS, _PROBE_TOKENS, model.device)  # A new table maps to page 0.
-        step = build_step(tables, [], [Span(0, 0, [0] * _PROBE_TOKENS, wants_logits=True)], model.dtype)
+        step = build_step(tables, [], [Span(0, 0, [0] * _PROBE_TOKENS, needs_logits=True)], model.dtype)
         hidden = model.hidden(StepState(step, scratch))
         if model.logits(hidden.index_select(0, step.logit_rows)).isnan().any():
             raise NotFiniteError("the logits contain NaN")

@@ -1,81 +1,65 @@
-"""Lanes: the physical rows of the device loop. A lane holds one job at a time and is refilled in place.
-
-The host's record of a running job: its tokens (growing), how far they are computed, and its sampler's state. The lane's
-device state, the page tables, is uploaded when the job gets its lane and then only where a table changed.
-"""
+"""The state of a running job. A lane is a slot in the batch, which a job keeps from its first step to its last."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from torch import Tensor
 
-from libs.controller import protocol
 from libs.controller.protocol import FinishReason
-from services.worker.engines.base import (
-    EngineEvent,
-    JobEnded,
-    PrefillFinished,
-    PrefillProgress,
-    TokensGenerated,
-)
-from services.worker.engines.native.runtime.sampling import SamplerState, TokenLogprobs
-from services.worker.engines.native.runtime.step import Span
+from services.worker.engines.base import EngineEvent, JobEnded, TokensGenerated
+from services.worker.engines.native.attention.step import Span
+from services.worker.engines.native.runtime.sampling import Sampler
 from services.worker.engines.paged.job import Job
 from services.worker.engines.paged.scheduler import LaneView
 
 
 class Lane:
-    """One running job. `computed`: tokens with K and V; `generated`: new ones; `primed`: its tables are uploaded."""
+    """A job in batch slot `index`.
 
-    def __init__(self, index: int, job: Job, sampler: SamplerState, admitted: int, computed: int) -> None:
+    Attributes:
+        tokens: The prompt and the output so far.
+        start: The position at which prefill started.
+        computed: Number of tokens whose keys and values are in the KV cache.
+        generated: Number of tokens sampled by this job.
+        tokens_ahead: Prompt tokens of earlier jobs that shared this job's prefill steps.
+        tables_uploaded: Whether the job's page tables have replaced those of the lane's previous job on the device.
+    """
+
+    def __init__(self, index: int, job: Job, sampler: Sampler, admission_order: int, start: int) -> None:
         self.index = index
         self.job = job
-        self.sampler = sampler
-        self.admitted = admitted
+        self._sampler = sampler
+        self._admission_order = admission_order
         self.tokens = list(job.request.tokens)
-        self.start = computed
-        self.rows_ahead = 0
-        self.computed = computed
+        self.start = start
+        self.computed = start
         self.generated = 0
-        self.primed = False
+        self.tokens_ahead = 0
+        self.tables_uploaded = False
 
     @property
     def pending(self) -> int:
-        """Tokens to feed before the next one can be drawn; 1 while decoding."""
+        """Tokens to compute before the next one can be sampled. This is 1 during decode."""
         return len(self.tokens) - self.computed
 
     def view(self) -> LaneView:
-        """What the iteration policy sees."""
-        return LaneView(self.index, self.pending, self.admitted)
+        return LaneView(self.index, self.pending, self._admission_order)
 
-    def span(self, count: int) -> Span:
-        """The next `count` tokens to feed."""
+    def next_span(self, count: int) -> Span:
+        """Return the next `count` tokens to compute."""
         end = self.computed + count
-        return Span(self.index, self.computed, self.tokens[self.computed : end], end == len(self.tokens))
+        return Span(self.index, self.computed, self.tokens[self.computed : end], needs_logits=end == len(self.tokens))
 
-    def fed(self, span: Span, ahead: int = 0) -> Sequence[EngineEvent]:
-        """Record a computed span. `ahead` counts the prompt tokens of earlier jobs in the same step."""
-        self.computed = span.end
-        if self.generated:
-            return ()
-        self.rows_ahead += ahead
-        if self.pending:
-            return (PrefillProgress(self.job.assignment, self.computed),)
-        return (PrefillFinished(self.job.assignment, self.computed - self.start),)
-
-    def drew(self, token: int, logprobs: TokenLogprobs | None) -> Sequence[EngineEvent]:
-        """Append a sampled token, and end the job if it was the last one."""
+    def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:
+        """Append the next token, given its `[vocab]` logits and their argmax, and end the job if it is the last."""
+        sampler, assignment, request = self._sampler, self.job.assignment, self.job.request
+        token = argmax if sampler.takes_argmax else sampler.sample(logits, len(self.tokens))
+        sampler.advance(token)
         self.tokens.append(token)
-        self.sampler.advance(token)
         self.generated += 1
-        assignment, request = self.job.assignment, self.job.request
-        event = TokensGenerated(assignment, (token,), () if logprobs is None else (_to_protocol(logprobs),))
+        logprobs = (sampler.logprobs(logits, token),) if request.sampling.logprobs else ()
+        events: list[EngineEvent] = [TokensGenerated(assignment, (token,), logprobs)]
         if token in request.stop_token_ids:
-            return (event, JobEnded(assignment, FinishReason.STOP))
-        if self.generated == request.max_new_tokens:
-            return (event, JobEnded(assignment, FinishReason.LENGTH))
-        return (event,)
-
-
-def _to_protocol(logprobs: TokenLogprobs) -> protocol.TokenLogprobs:
-    ids = tuple(token for token, _ in logprobs.top)
-    return protocol.TokenLogprobs(logprobs.chosen, ids, tuple(value for _, value in logprobs.top))
+            events.append(JobEnded(assignment, FinishReason.STOP))
+        elif self.generated == request.max_new_tokens:
+            events.append(JobEnded(assignment, FinishReason.LENGTH))
+        return events

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from libs.controller import protocol
-from services.worker.engines.native.runtime.errors import NotFiniteError, RuntimeRefusalError
+from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
 
 _SHORTLIST = 2048  # most likely ids looked at before the whole vocabulary is sorted for top_p
@@ -79,7 +79,7 @@ class Sampling:
         )
 
     def validate(self, vocab: int) -> None:
-        """Raises RuntimeRefusalError naming the first field outside its range."""
+        """Raises JobRejectedError naming the first field outside its range."""
         checks = (
             ("temperature", 0.0 <= self.temperature < float("inf")),
             ("top_p", 0.0 < self.top_p <= 1.0),
@@ -94,7 +94,7 @@ class Sampling:
         )
         for name, fine in checks:
             if not fine:
-                raise RuntimeRefusalError(f"{name}={getattr(self, name)!r} is outside the range Sampling states")
+                raise JobRejectedError(f"{name}={getattr(self, name)!r} is outside the range Sampling states")
 
     @property
     def plain_greedy(self) -> bool:
@@ -116,7 +116,7 @@ class TokenLogprobs:
     top: tuple[tuple[int, float], ...]
 
 
-class SamplerState:
+class Sampler:
     """What one generation's sampling remembers: counts of its output, the set of all ids seen, the grammar's state."""
 
     def __init__(

@@ -19,13 +19,13 @@ from services.worker.engines.base import (
     JobEnded,
     TokensGenerated,
 )
+from services.worker.engines.native.attention.kv_cache import KVCache
+from services.worker.engines.native.attention.step import first_page
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.kv import KVStore
 from services.worker.engines.native.runtime.loop import DeviceLoop
 from services.worker.engines.native.runtime.sampling import Sampling
-from services.worker.engines.native.runtime.step import first_page
 from services.worker.engines.paged.job import Job, JobPages
-from services.worker.engines.paged.scheduler import Budgets
+from services.worker.engines.paged.scheduler import BatchLimits
 
 PAGE = 16
 DEADLINE_S = 60.0
@@ -87,7 +87,7 @@ class Harness:
 
     def __post_init__(self) -> None:
         layout = self.subject.model.identity.layout
-        self.kv = KVStore(layout, {group.name: self.pages for group in layout.groups}, PAGE, torch.device("cpu"))
+        self.kv = KVCache(layout, {group.name: self.pages for group in layout.groups}, PAGE, torch.device("cpu"))
         self.free = {group.name: list(range(self.pages)) for group in layout.groups}
         rng = random.Random(1)
         for pages in self.free.values():
@@ -96,7 +96,7 @@ class Harness:
         self.loop = DeviceLoop(
             self.subject.model,
             self.kv,
-            Budgets(self.lanes, self.token_budget),
+            BatchLimits(self.lanes, self.token_budget),
             self.sink,
             max_context=self.max_context,
             threads=1,

@@ -76,7 +76,7 @@ async def test_cuda_failure_while_loading_suggests_cpu(
 async def test_cuda_failure_while_allocating_suggests_cpu(
     monkeypatch: pytest.MonkeyPatch, model: LoadedModel, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(engine, "KVStore", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    monkeypatch.setattr(engine, "KVCache", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
         engine.build_native_engine(WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA))
 

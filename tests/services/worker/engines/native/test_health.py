@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from services.worker.engines.native.attention.backend import StepState
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.attention import StepState
 from services.worker.engines.native.runtime.errors import DeviceFailedError, RuntimeClosedError
 from tests.services.worker.engines.native.harness import Harness, Subject
 from tests.support.crashes import recorded_crashes
@@ -21,7 +21,7 @@ async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
     broken = Mock(return_value=nan) if symptom == "NaN" else Mock(side_effect=RuntimeError(symptom))
     monkeypatch.setattr(LoadedModel, "logits", broken)
     harness = Harness(tiny, lanes=1)
-    harness.loop.warmed()
+    harness.loop.finish_warm_up()
     for key in ("running", "waiting"):
         harness.loop.submit(harness.job(key, tiny.prompt(20, seed=1), 5))
     with recorded_crashes() as crashes, harness:
@@ -51,7 +51,7 @@ def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
         return forward(model, state)
 
     monkeypatch.setattr(LoadedModel, "hidden", small_device)
-    harness.loop.warmed()
+    harness.loop.finish_warm_up()
     with harness:
         for key in range(10):
             harness.loop.submit(harness.job(key, tiny.prompt(40, seed=1), 5))

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libs.continuation.layout import LayerSpec, Layout
-from services.worker.engines.native.runtime.kv import KVStore, size_pages
+from services.worker.engines.native.attention.kv_cache import KVCache, split_budget
 
 LAYOUT = Layout.from_layers(
     [LayerSpec(0, 32, 2, 4, "float32"), LayerSpec(1, None, 2, 4, "float32"), LayerSpec(2, 32, 2, 4, "float32")]
@@ -19,8 +19,8 @@ WINDOWED, FULL = (group.name for group in LAYOUT.groups)
 PAGES = 12
 
 
-def store(page_size: int = 4, layout: Layout = LAYOUT) -> KVStore:
-    return KVStore(layout, {group.name: PAGES for group in layout.groups}, page_size, torch.device("cpu"))
+def store(page_size: int = 4, layout: Layout = LAYOUT) -> KVCache:
+    return KVCache(layout, {group.name: PAGES for group in layout.groups}, page_size, torch.device("cpu"))
 
 
 @st.composite
@@ -124,7 +124,7 @@ def test_threads_on_their_own_pages_do_not_disturb_each_other() -> None:
 
 @given(st.integers(400_000, 10_000_000), st.sampled_from([4, 16]), st.integers(1, 5000), st.integers(1, 300))
 def test_sizing_stays_within_its_budget(kv_cache_bytes: int, page_size: int, sequence: int, slack: int) -> None:
-    budget = size_pages(LAYOUT, kv_cache_bytes, page_size, sequence_tokens=sequence, window_slack=slack)
+    budget = split_budget(LAYOUT, kv_cache_bytes, page_size, sequence_tokens=sequence, window_slack=slack)
     cost = {group.name: group.bytes_per_token * page_size for group in LAYOUT.groups}
     assert budget.bytes == sum(budget.pages[name] * cost[name] for name in cost) <= kv_cache_bytes
     assert min(budget.pages.values()) >= 1
@@ -136,4 +136,4 @@ def test_sizing_stays_within_its_budget(kv_cache_bytes: int, page_size: int, seq
 
 def test_too_small_a_budget_is_an_error() -> None:
     with pytest.raises(ValueError, match="--kv-cache-bytes"):
-        size_pages(LAYOUT, 100, 16, sequence_tokens=100, window_slack=16)
+        split_budget(LAYOUT, 100, 16, sequence_tokens=100, window_slack=16)

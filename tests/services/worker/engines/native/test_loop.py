@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from services.worker.engines.native.runtime.measurements import Meter
 
 from libs.paging.tables import JobStart
 from services.worker.engines.base import (
@@ -22,8 +23,7 @@ from services.worker.engines.base import (
     TokensGenerated,
 )
 from services.worker.engines.native.factory import build_native_engine
-from services.worker.engines.native.runtime.errors import RuntimeClosedError, RuntimeFullError, RuntimeRefusalError
-from services.worker.engines.native.runtime.measurements import Meter
+from services.worker.engines.native.runtime.errors import JobRejectedError, RuntimeClosedError, RuntimeFullError
 from services.worker.engines.native.runtime.sampling import Sampling
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
@@ -147,7 +147,7 @@ async def test_what_the_first_prompt_compiles_is_no_price(
 
 
 def test_rows_ahead_of_a_prompt_in_its_step_are_told(tiny: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("services.worker.engines.native.runtime.loop.prompts_ms", lambda _, rows, budget: rows[0][0])
+    monkeypatch.setattr("services.worker.engines.native.runtime.loop.prefills_ms", lambda _, rows, budget: rows[0][0])
     harness = Harness(tiny, lanes=4)
     jobs = [harness.job(key, tiny.prompt(length, seed=length), 3) for key, length in (("a", 100), ("b", 20), ("c", 30))]
     for job in jobs:
@@ -309,7 +309,7 @@ def test_jobs_that_cannot_run_are_refused(
     tiny: Subject, harness: Harness, change: dict[str, object], reason: str
 ) -> None:
     job = harness.job("a", tiny.prompt(20, seed=15), 12)
-    with pytest.raises(RuntimeRefusalError, match=reason):
+    with pytest.raises(JobRejectedError, match=reason):
         harness.loop.submit(
             replace(job, **change)
             if "cached_tokens" in change
@@ -322,7 +322,7 @@ def test_bounds_and_unique_keys(tiny: Subject) -> None:
     with Harness(tiny, lanes=1, max_jobs=2) as harness:
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=16), 500))
         harness.loop.submit(harness.job("b", tiny.prompt(20, seed=16), 5))
-        with pytest.raises(RuntimeRefusalError, match="unique"):
+        with pytest.raises(JobRejectedError, match="unique"):
             harness.loop.submit(harness.job("b", tiny.prompt(20, seed=16), 5))
         with pytest.raises(RuntimeFullError):
             harness.loop.submit(harness.job("c", tiny.prompt(20, seed=16), 5))

@@ -9,12 +9,12 @@ import sys
 
 import pytest
 
-from services.worker.engines.native.malloc import ARENAS
+from services.worker.engines.native.malloc import MAX_ARENAS
 
 _COUNTED = """
 import ctypes, os, sys, tempfile, threading
-from services.worker.engines.native.malloc import bound_arenas
-if sys.argv[1] == "bound" and not bound_arenas():
+from services.worker.engines.native.malloc import limit_arenas
+if sys.argv[1] == "bound" and not limit_arenas():
     sys.exit("not bound")
 libc = ctypes.CDLL(None)
 libc.malloc.restype, libc.malloc.argtypes = ctypes.c_void_p, (ctypes.c_size_t,)
@@ -43,5 +43,5 @@ def _arenas(how: str) -> int:
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="unsupported here: no glibc")
 def test_threads_share_the_arenas() -> None:
-    assert _arenas("bound") <= ARENAS
-    assert _arenas("as it is") > ARENAS
+    assert _arenas("bound") <= MAX_ARENAS
+    assert _arenas("as it is") > MAX_ARENAS

@@ -6,7 +6,6 @@ import itertools
 import random
 
 import pytest
-
 from services.worker.engines.native.runtime.measurements import (
     Measurements,
     Meter,
@@ -18,7 +17,8 @@ from services.worker.engines.native.runtime.measurements import (
     step_ms,
     whole_prompts,
 )
-from services.worker.engines.paged.scheduler import turnover
+
+from services.worker.engines.paged.scheduler import steps_until_free_lane
 
 STEP, ROW = 8.0, 0.1
 """A device for which an iteration costs so many ms, and so many more a prompt row."""
@@ -122,11 +122,11 @@ def test_what_is_ahead_of_one_more_prompt(
 
 def test_who_waits_takes_a_lane_too() -> None:
     """A hundred short answers on eight lanes are twelve turns of each, not one."""
-    assert turnover([2] * 8, [], 8) == 2 and turnover([2] * 7, [], 8) == 0
-    assert turnover([9, 1, 5], [], 3) == 1
-    assert turnover([9, 1, 5], [3, 3, 3], 3) == 7, "behind the third of them, which went behind the first"
-    assert turnover([2] * 8, [2] * 92, 8) == 24
-    assert turnover([], [4] * 8, 8) == 4 and turnover([4], [4] * 6, 8) == 0
+    assert steps_until_free_lane([2] * 8, [], 8) == 2 and steps_until_free_lane([2] * 7, [], 8) == 0
+    assert steps_until_free_lane([9, 1, 5], [], 3) == 1
+    assert steps_until_free_lane([9, 1, 5], [3, 3, 3], 3) == 7, "behind the third of them, which went behind the first"
+    assert steps_until_free_lane([2] * 8, [2] * 92, 8) == 24
+    assert steps_until_free_lane([], [4] * 8, 8) == 4 and steps_until_free_lane([4], [4] * 6, 8) == 0
 
 
 @pytest.mark.parametrize("crowded", [0, 1, 4, 9])

@@ -11,9 +11,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from services.worker.engines.native.runtime.errors import NotFiniteError, RuntimeRefusalError
+from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
-from services.worker.engines.native.runtime.sampling import SamplerState, Sampling, draw, token_logprobs
+from services.worker.engines.native.runtime.sampling import Sampler, Sampling, draw, token_logprobs
 from tests.services.worker.engines.native.harness import Harness, Subject
 
 Row = npt.NDArray[np.float64]
@@ -67,7 +67,7 @@ SAMPLINGS = st.builds(
 def test_every_rule_against_numpy(sampling: Sampling, seed: int, tokens: list[int], choice: int) -> None:
     logits = np.random.default_rng(seed).normal(0, 3, 32).astype(np.float32)
     start = len(tokens) // 2
-    state = SamplerState(sampling, tokens, start, choice, None)
+    state = Sampler(sampling, tokens, start, choice, None)
     token = state.choose(torch.from_numpy(logits), len(tokens))
     p = kept_mass(logits.astype(np.float64), tokens, start, sampling)
     assert agrees(p, token, uniform(sampling.seed, len(tokens), choice), 1e-5)
@@ -77,11 +77,11 @@ def test_equal_logits_are_cut_by_lowest_id() -> None:
     logits = torch.zeros(50)
     for seed in range(200):
         sampling = Sampling(temperature=1.0, top_k=7, seed=seed)
-        assert SamplerState(sampling, [], 0, 0, None).choose(logits, 3) < 7
+        assert Sampler(sampling, [], 0, 0, None).choose(logits, 3) < 7
         sampling = Sampling(temperature=1.0, top_p=0.1, seed=seed)
-        assert SamplerState(sampling, [], 0, 0, None).choose(logits, 3) < 5
+        assert Sampler(sampling, [], 0, 0, None).choose(logits, 3) < 5
     biased = Sampling(logit_bias=((30, 1.0), (20, 1.0)))
-    assert SamplerState(biased, [], 0, 0, None).choose(logits, 0) == 20, "greedy takes the lowest id of equals"
+    assert Sampler(biased, [], 0, 0, None).choose(logits, 0) == 20, "greedy takes the lowest id of equals"
 
 
 @given(st.lists(st.floats(0.0, 1.0), min_size=1, max_size=30), st.floats(0.0, 1.0, exclude_max=True))
@@ -96,7 +96,7 @@ def test_draw_never_picks_what_has_no_weight(weights: list[float], u: float) -> 
 
 def test_frequencies_follow_the_distribution() -> None:
     logits = torch.tensor([0.0, 1.0, 2.0, -1.0])
-    state = SamplerState(Sampling(temperature=1.0, seed=99), [], 0, 0, None)
+    state = Sampler(Sampling(temperature=1.0, seed=99), [], 0, 0, None)
     drawn = np.bincount([state.choose(logits, position) for position in range(4000)], minlength=4) / 4000
     np.testing.assert_allclose(drawn, logits.softmax(0).numpy(), atol=0.025)
 
@@ -119,7 +119,7 @@ class _Odd:
 
 def test_mask_wins_over_bias_and_is_replayed() -> None:
     grammar = _Odd()
-    state = SamplerState(Sampling(logit_bias=((2, 100.0),)), [5, 8, 9], 1, 0, grammar)
+    state = Sampler(Sampling(logit_bias=((2, 100.0),)), [5, 8, 9], 1, 0, grammar)
     assert grammar.seen == [8, 9]
     token = state.choose(torch.zeros(32), 3)
     assert token == 11
@@ -129,7 +129,7 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
     sampling = Sampling(temperature=1.0)
     for logits in (torch.full((8,), float("nan")), torch.full((8,), float("-inf"))):
         with pytest.raises(NotFiniteError):
-            SamplerState(sampling, [], 0, 0, None).choose(logits, 0)
+            Sampler(sampling, [], 0, 0, None).choose(logits, 0)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
     ],
 )
 def test_parameters_out_of_range_are_refused_by_name(wrong: dict[str, float]) -> None:
-    with pytest.raises(RuntimeRefusalError, match=next(iter(wrong))):
+    with pytest.raises(JobRejectedError, match=next(iter(wrong))):
         Sampling(**wrong).validate(32)
 
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libs.continuation.layout import LayerSpec, Layout
-from services.worker.engines.native.runtime.step import GroupStep, PageTables, Span, build_step, first_page
+from services.worker.engines.native.attention.step import GroupStep, PageTables, Span, build_step, first_page
 
 PAGE = 4
 WINDOW = 10
@@ -33,7 +33,7 @@ def tables_for(spans: list[Span]) -> PageTables:
         for group in LAYOUT.groups:
             held = range(first_page(group, span.start, PAGE), (span.end - 1) // PAGE + 1)
             ids = [page_of(span.lane, logical) if logical in held else -1 for logical in range(WIDTH)]
-            tables.prime(span.lane, group.name, ids)
+            tables.upload(span.lane, group.name, ids)
     return tables
 
 
@@ -44,9 +44,9 @@ def steps(draw: st.DrawFn) -> tuple[list[Span], list[Span]]:
     for lane in draw(st.lists(st.integers(0, LANES - 1), unique=True, min_size=1)):
         start = draw(st.integers(0, CONTEXT - 41))
         if draw(st.booleans()):
-            decodes.append(Span(lane, start, [lane], wants_logits=True))
+            decodes.append(Span(lane, start, [lane], needs_logits=True))
         else:
-            prompts.append(Span(lane, start, list(range(draw(st.integers(1, 40)))), wants_logits=draw(st.booleans())))
+            prompts.append(Span(lane, start, list(range(draw(st.integers(1, 40)))), needs_logits=draw(st.booleans())))
     return sorted(decodes, key=lambda span: -span.start), prompts
 
 
@@ -57,7 +57,7 @@ def seen_by_row(group: GroupStep) -> dict[int, list[int]]:
         pages = block.pages.view(block.end - block.start, -1)
         for index, row in enumerate(range(block.start, block.end)):
             seen[row] = visible(pages[index], block.bias[index, 0, 0])
-    for prompt in group.prompts:
+    for prompt in group.prefills:
         for index, row in enumerate(range(prompt.start, prompt.end)):
             assert row not in seen
             seen[row] = visible(prompt.pages, prompt.bias[0, 0, index])
@@ -88,12 +88,12 @@ def test_rows_see_their_window_and_nothing_else(step: tuple[list[Span], list[Spa
             expected = [page_of(lane, p // PAGE) * PAGE + p % PAGE for p in range(first, position + 1)]
             assert seen[row] == expected
             assert part.slots[row] == expected[-1]
-    ends = [sum(len(s.tokens) for s in spans[: i + 1]) - 1 for i, span in enumerate(spans) if span.wants_logits]
+    ends = [sum(len(s.tokens) for s in spans[: i + 1]) - 1 for i, span in enumerate(spans) if span.needs_logits]
     assert built.logit_rows.tolist() == ends
 
 
 def test_lanes_of_very_different_length_are_not_padded_together() -> None:
-    spans = [Span(lane, start, [1], wants_logits=True) for lane, start in enumerate([190, 180, 20, 3])]
+    spans = [Span(lane, start, [1], needs_logits=True) for lane, start in enumerate([190, 180, 20, 3])]
     full = build_step(tables_for(spans), spans, [], torch.float32).groups[1]
     assert [(block.start, block.end) for block in full.decodes] == [(0, 2), (2, 3), (3, 4)]
     gathered = sum(len(block.pages) for block in full.decodes)
