@@ -63,8 +63,8 @@ async def prepare(model: str, cache: Path, progress: Progress) -> Path:
             stderr = asyncio.ensure_future(process.stderr.read())
             async for line in process.stdout:
                 event = json.loads(line)
-                if "doing" in event:
-                    progress(str(event["doing"]), float(event["fraction"]))
+                if "stage" in event:
+                    progress(str(event["stage"]), float(event["fraction"]))
                 folder, error = event.get("folder", folder), event.get("error", error)
             await process.wait()
             error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]

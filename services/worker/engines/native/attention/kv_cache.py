@@ -1,7 +1,7 @@
 """The KV cache tensors on the device, and copies into and out of their pages.
 
-Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, page_size, kv_heads, head_dim]`. All layers
-in a layer group (layers with the same window and shape) use the same page ids. `libs.paging` allocates those ids.
+Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, page_size, kv_heads, head_dim]`. Layers
+with the same window and shape form a layer group and use the same page ids. `libs.paging` allocates those ids.
 
 Checkpoints and restores copy pages on other threads during forward passes. That is safe because a page has one writer
 at a time and computed tokens never change. On CUDA the copies use a low-priority stream. On a CPU they use NumPy,

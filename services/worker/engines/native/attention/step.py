@@ -88,8 +88,8 @@ class PageTables:
         self.tables = tuple(torch.zeros((lanes, width), dtype=torch.int64, device=device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
 
-    def prime(self, lane: int, group: str, pages: Sequence[int]) -> None:
-        """Uploads the page ids of one group of a lane."""
+    def upload(self, lane: int, group: str, pages: Sequence[int]) -> None:
+        """Replace one lane's page table in one layer group."""
         index = next(i for i, candidate in enumerate(self.layout.groups) if candidate.name == group)
         row = self.tables[index][lane]
         ids = torch.tensor(pages[: len(row)], dtype=torch.int64, device=self.device)
@@ -97,7 +97,7 @@ class PageTables:
 
 
 def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[Span], dtype: torch.dtype) -> Step:
-    """Lays out one iteration. `decodes` hold one token each and must be sorted by start, longest first."""
+    """Pack a batch. `decodes` have one token each and must be sorted by descending position."""
     spans = [*decodes, *prefills]
     tokens = [token for span in spans for token in span.tokens]
     positions = [span.start + offset for span in spans for offset in range(len(span.tokens))]
@@ -131,7 +131,7 @@ def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[S
 
 
 def first_page(group: LayerGroup, position: int, page_size: int) -> int:
-    """The first logical page that a query at `position` reads in this group."""
+    """Return the first page table index that a query at `position` attends to."""
     return 0 if group.window is None else max(0, position - group.window + 1) // page_size
 
 
@@ -144,6 +144,7 @@ def _decode_blocks(
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBlock, ...]:
+    """Group decoding sequences of similar length, and pad each block to its longest context."""
     first_pages = [first_page(group, span.start, page_size) for span in decodes]
     widths = [span.start // page_size - first + 1 for span, first in zip(decodes, first_pages, strict=True)]
     blocks: list[AttentionBlock] = []
@@ -177,6 +178,7 @@ def _prefill_blocks(
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBlock, ...]:
+    """Build one block for each prompt. The first prompt starts at `row`."""
     blocks: list[AttentionBlock] = []
     for span in prefills:
         end = row + len(span.tokens)
@@ -190,7 +192,7 @@ def _prefill_blocks(
 
 
 def _bias(key_positions: Tensor, query_positions: Tensor, window: int | None, dtype: torch.dtype) -> Tensor:
-    """0 where the query may see the key, -inf elsewhere. Shapes broadcast; a query always sees itself."""
+    """Return a causal mask: 0 for keys in (query - window, query] and -inf elsewhere. The positions broadcast."""
     masked = key_positions > query_positions
     if window is not None:
         masked |= key_positions <= query_positions - window

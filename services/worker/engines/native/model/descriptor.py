@@ -1,9 +1,8 @@
-"""Our own description of an architecture: the fields that shape the attention state, and nothing else.
+"""Extract a stable description of a model's architecture from its transformers config.
 
-A transformers config has dozens of fields, gains new ones with each release, and mixes numerics with training
-and file-layout matters. Hashing it would lose every cached chunk at each upgrade. So the listed fields are copied out
-once, by family, and everything else in the worker reads the descriptor. What is not listed here does not exist
-for the fingerprint; a feature that changes numbers and is not listed must be refused (`UnsupportedArchitectureError`).
+The description is part of the fingerprint under which KV cache is stored. Hashing the config itself would invalidate
+that cache whenever a transformers release adds a field. Any feature that affects the model's results must therefore be
+either a field of `Descriptor` or rejected here.
 """
 
 from __future__ import annotations
@@ -20,17 +19,23 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
 FAMILIES: Mapping[str, str] = {"gemma3_text": "gemma3", "gemma3": "gemma3", "llama": "llama", "qwen3": "qwen3"}
-"""transformers `model_type` → family."""
+"""The supported families, by transformers `model_type`."""
 
 RopeValue = str | int | float | bool | tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """What a model computes, in the units transformers uses (dimensions in elements, windows and context in tokens).
+    """A model's architecture. Most fields mirror the transformers config.
 
-    `windows[i]` is layer i's sliding window including the query itself, or None for full attention: a query at
-    position p attends to keys in (p - window, p]. `rope[i]` indexes `rope_kinds` for layer i.
+    Attributes:
+        windows: Each layer's sliding window in tokens, or None for full attention. A query at position p attends to the
+            keys in (p - window, p].
+        rope: Each layer's index into `rope_kinds`.
+        rope_kinds: The distinct RoPE configurations, each as sorted (name, value) pairs.
+        tied_head: Whether the output head shares the embedding matrix.
+        bos: The beginning-of-sequence token id.
+        eos: The end-of-sequence token ids.
     """
 
     family: str
@@ -57,9 +62,9 @@ class Descriptor:
     eos: tuple[int, ...]
 
     def arch(self) -> dict[str, JsonValue]:
-        """The fields that decide the values of K and V, as they enter the fingerprint (frozen).
+        """Return the fields that enter the fingerprint. Changing this mapping invalidates all stored KV cache.
 
-        Left out are max_context, bos and eos: serving limits, and editing a generation config must not lose a cache.
+        `max_context`, `bos` and `eos` are left out because they do not affect keys and values.
         """
         return {
             "family": self.family,
@@ -84,54 +89,54 @@ class Descriptor:
         }
 
     def layout(self, dtype: str) -> Layout:
-        """The layer groups of this model with K and V stored as `dtype` ("float32", "float16", "bfloat16")."""
+        """Return the KV cache's layer groups for a dtype name such as "bfloat16"."""
         return Layout.from_layers(
             LayerSpec(index, window, self.kv_heads, self.head_dim, dtype) for index, window in enumerate(self.windows)
         )
 
 
 def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) -> Descriptor:
-    """Reads a transformers config of a supported family; a multimodal Gemma 3 config is read through its text part.
+    """Describe a model, or the text part of a multimodal one. `eos` overrides the config's end-of-sequence ids.
 
-    eos: end-of-sequence ids of a generation config, which win over the config's own.
-    Raises UnsupportedArchitectureError for another family, and for features whose numbers would be wrong here.
+    Raises:
+        UnsupportedArchitectureError: If the model's family or one of its features is not supported.
     """
     family = require_family(config.model_type)
-    text = config.get_text_config()
-    _refuse_unsupported(text, family)
-    layers = int(text.num_hidden_layers)
-    heads = int(text.num_attention_heads)
-    head_dim = int(getattr(text, "head_dim", None) or text.hidden_size // heads)
-    kinds, rope = _rope(text, layers)
-    scale_base = text.query_pre_attn_scalar if family == "gemma3" else head_dim
+    text_config = config.get_text_config()
+    _reject_unsupported_features(text_config, family)
+    layers = int(text_config.num_hidden_layers)
+    heads = int(text_config.num_attention_heads)
+    head_dim = int(getattr(text_config, "head_dim", None) or text_config.hidden_size // heads)
+    kinds, rope = _rope_by_layer(text_config, layers)
+    scale_base = text_config.query_pre_attn_scalar if family == "gemma3" else head_dim
     return Descriptor(
         family=family,
         layers=layers,
-        hidden=int(text.hidden_size),
-        intermediate=int(text.intermediate_size),
+        hidden=int(text_config.hidden_size),
+        intermediate=int(text_config.intermediate_size),
         heads=heads,
-        kv_heads=int(text.num_key_value_heads),
+        kv_heads=int(text_config.num_key_value_heads),
         head_dim=head_dim,
-        vocab=int(text.vocab_size),
-        windows=_windows(text, layers),
+        vocab=int(text_config.vocab_size),
+        windows=_windows(text_config, layers),
         rope=rope,
         rope_kinds=kinds,
         attention_scale=float(scale_base) ** -0.5,
-        attention_bias=bool(text.attention_bias),
-        mlp_bias=bool(getattr(text, "mlp_bias", False)),
+        attention_bias=bool(text_config.attention_bias),
+        mlp_bias=bool(getattr(text_config, "mlp_bias", False)),
         qk_norm=family in ("gemma3", "qwen3"),
-        tied_head=bool(text.tie_word_embeddings),
-        norm_eps=float(text.rms_norm_eps),
-        activation=str(text.hidden_activation if family == "gemma3" else text.hidden_act),
-        final_softcap=_optional_float(getattr(text, "final_logit_softcapping", None)),
-        max_context=int(text.max_position_embeddings),
-        bos=_first_id(text.bos_token_id),
-        eos=eos if eos else token_ids(text.eos_token_id),
+        tied_head=bool(text_config.tie_word_embeddings),
+        norm_eps=float(text_config.rms_norm_eps),
+        activation=str(text_config.hidden_activation if family == "gemma3" else text_config.hidden_act),
+        final_softcap=_optional_float(getattr(text_config, "final_logit_softcapping", None)),
+        max_context=int(text_config.max_position_embeddings),
+        bos=_first_id(text_config.bos_token_id),
+        eos=eos if eos else token_ids(text_config.eos_token_id),
     )
 
 
 def require_family(model_type: str) -> str:
-    """The family of a transformers `model_type`. Raises UnsupportedArchitectureError, naming what is supported."""
+    """Return the family of a transformers `model_type`, or raise `UnsupportedArchitectureError`."""
     family = FAMILIES.get(model_type)
     if family is None:
         raise UnsupportedArchitectureError(
@@ -142,7 +147,7 @@ def require_family(model_type: str) -> str:
 
 
 def token_ids(value: int | list[int] | None) -> tuple[int, ...]:
-    """A config's `eos_token_id`, which may be absent, one id or a list."""
+    """Normalize a config field that may hold no token id, one, or a list."""
     if value is None:
         return ()
     return (int(value),) if isinstance(value, int) else tuple(int(item) for item in value)
@@ -153,14 +158,14 @@ def _first_id(value: int | list[int] | None) -> int | None:
     return ids[0] if ids else None
 
 
-def _refuse_unsupported(text: PreTrainedConfig, family: str) -> None:
+def _reject_unsupported_features(text_config: PreTrainedConfig, family: str) -> None:
     for field in ("attn_logit_softcapping", "use_bidirectional_attention"):
-        if getattr(text, field, None):
+        if getattr(text_config, field, None):
             raise UnsupportedArchitectureError(
-                f"{family} with {field}={getattr(text, field)!r} is not supported",
+                f"{family} with {field}={getattr(text_config, field)!r} is not supported",
                 "Use a checkpoint without it",
             )
-    for kind in _rope_by_type(text).values():
+    for kind in _rope_by_type(text_config).values():
         if kind.get("rope_type") in ("dynamic", "longrope"):
             raise UnsupportedArchitectureError(
                 f"rope type {kind['rope_type']!r} is not supported",
@@ -169,31 +174,35 @@ def _refuse_unsupported(text: PreTrainedConfig, family: str) -> None:
             )
 
 
-def _windows(text: PreTrainedConfig, layers: int) -> tuple[int | None, ...]:
-    types = getattr(text, "layer_types", None)
+def _windows(text_config: PreTrainedConfig, layers: int) -> tuple[int | None, ...]:
+    types = getattr(text_config, "layer_types", None)
     if types is None:
         return (None,) * layers
-    return tuple(int(text.sliding_window) if kind == "sliding_attention" else None for kind in types[:layers])
+    return tuple(int(text_config.sliding_window) if kind == "sliding_attention" else None for kind in types[:layers])
 
 
-def _rope_by_type(text: PreTrainedConfig) -> dict[str, dict[str, RopeValue]]:
-    parameters = text.rope_parameters
+def _rope_by_type(text_config: PreTrainedConfig) -> dict[str, dict[str, RopeValue]]:
+    """Return the RoPE parameters by layer type, or under "*" if all layers share them."""
+    parameters = text_config.rope_parameters
     nested = all(isinstance(value, dict) for value in parameters.values())
     return dict(parameters) if nested else {"*": dict(parameters)}
 
 
-def _rope(text: PreTrainedConfig, layers: int) -> tuple[tuple[tuple[tuple[str, RopeValue], ...], ...], tuple[int, ...]]:
-    by_type = _rope_by_type(text)
-    types = ["*"] * layers if "*" in by_type else list(text.layer_types[:layers])
+def _rope_by_layer(
+    text_config: PreTrainedConfig, layers: int
+) -> tuple[tuple[tuple[tuple[str, RopeValue], ...], ...], tuple[int, ...]]:
+    """Return the values of `Descriptor.rope_kinds` and `Descriptor.rope`."""
+    by_type = _rope_by_type(text_config)
+    types = ["*"] * layers if "*" in by_type else list(text_config.layer_types[:layers])
     names = list(dict.fromkeys(types))
     kinds = tuple(
-        tuple(sorted((key, _frozen(value)) for key, value in by_type[name].items() if value is not None))
+        tuple(sorted((key, _canonical_value(value)) for key, value in by_type[name].items() if value is not None))
         for name in names
     )
     return kinds, tuple(names.index(kind) for kind in types)
 
 
-def _frozen(value: RopeValue | list[float]) -> RopeValue:
+def _canonical_value(value: RopeValue | list[float]) -> RopeValue:
     if isinstance(value, bool | str):
         return value
     return tuple(float(item) for item in value) if isinstance(value, list | tuple) else float(value)

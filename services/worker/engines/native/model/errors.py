@@ -1,12 +1,10 @@
-"""Errors of finding, converting and loading a model: each carries the value at fault and what to do about it."""
+"""Errors in finding, converting and loading a model."""
 
 from __future__ import annotations
 
 
 class ModelError(Exception):
-    """Base of everything that can go wrong before a model serves. `remedy` is one sentence for the person who started
-    it.
-    """
+    """A model cannot be served. `problem` says why, and `remedy` tells the operator what to do."""
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(f"{problem}. {remedy}")
@@ -15,20 +13,20 @@ class ModelError(Exception):
 
 
 class ModelMissingError(ModelError):
-    """The name is neither built in, nor a folder, nor a file, nor a hub id that can be had."""
+    """The name is not a built-in model, an existing path or an accessible Hugging Face model."""
 
 
 class HubUnreachableError(ModelError):
-    """The name looks like a hub id, is not in the local hub cache, and the hub did not answer."""
+    """The model is not cached and the Hugging Face Hub cannot be reached."""
 
 
 class UnsupportedArchitectureError(ModelError):
-    """The artifact is readable but its architecture, or one of its features, is not served."""
+    """The model's architecture, or one of its features, is not supported."""
 
 
 class ModelFilesError(ModelError):
-    """The folder or file exists but lacks, or has damaged, a part that is needed."""
+    """A model file is missing, corrupt or cannot be written."""
 
 
 class UnsupportedDeviceError(ModelError):
-    """The device or number format asked for is not to be had on this machine."""
+    """The requested device or dtype is not available."""

@@ -1,8 +1,7 @@
-"""A model's identity: weights hash, resolved variant, layer groups, fingerprint.
+"""Compute a model's fingerprint. Two workers can exchange KV cache only if their fingerprints are equal.
 
-The weights hash covers the stored bytes of every tensor (about half a second per GB), so it is computed once and kept
-beside the model in IDENTITY_FILE, keyed by each file's name, size and modification time. A folder that cannot be
-written still works: it is hashed at each start.
+The fingerprint includes a hash of all weights, which takes about half a second per GB. That hash is cached in the model
+folder for as long as the files keep their names, sizes and modification times. A read-only folder is hashed every time.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class ModelIdentity:
-    """All that decides whether two workers may exchange attention state. `weights`, `fingerprint`: hex."""
+    """A fingerprint and its inputs: the weights' hash, the architecture, the KV layout and the numeric variant."""
 
     weights: str
     descriptor: Descriptor
@@ -36,11 +35,7 @@ class ModelIdentity:
 
 
 def identify(folder: Path, descriptor: Descriptor, variant: Variant) -> ModelIdentity:
-    """Reads (or computes and caches) the weights hash and derives the rest.
-
-    The attention state is kept in the variant's dtype. Raises ModelFilesError for a folder without readable
-    safetensors.
-    """
+    """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
     layout = descriptor.layout(variant.dtype)
     weights = weights_identity(folder)
     return ModelIdentity(
@@ -53,58 +48,59 @@ def identify(folder: Path, descriptor: Descriptor, variant: Variant) -> ModelIde
 
 
 def weights_identity(folder: Path) -> str:
-    """The weights hash (hex) of a folder's safetensors files, from the cache beside them where it is current."""
+    """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded."""
     files = sorted(folder.glob("*.safetensors"))
     if not files:
         raise ModelFilesError(
             f"{folder} has no .safetensors file", "Save the model with safetensors (other weight formats are not read)"
         )
-    key = {file.name: [stat.st_size, stat.st_mtime_ns] for file in files for stat in [file.stat()]}
+    file_stats = {file.name: [stat.st_size, stat.st_mtime_ns] for file in files for stat in [file.stat()]}
     cache = folder / IDENTITY_FILE
-    cached = _cached(cache, key)
+    cached = _read_cached_hash(cache, file_stats)
     if cached is not None:
         return cached
     weights = identities.weights([tensor for file in files for tensor in tensor_identities(file)])
-    _store(cache, {"version": _VERSION, "files": key, "weights": weights})
+    _write_cached_hash(cache, {"version": _VERSION, "files": file_stats, "weights": weights})
     return weights
 
 
 def tensor_identities(file: Path) -> list[TensorIdentity]:
-    """Name, dtype, dims and BLAKE3-256 of the raw bytes of each tensor in a safetensors file, read through a map."""
+    """Return the name, dtype, shape and content hash of each tensor in a safetensors file."""
     with file.open("rb") as handle:
         try:
             with mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_READ) as mapped, memoryview(mapped) as view:
-                size = int.from_bytes(view[:8], "little")
-                header = json.loads(bytes(view[8 : 8 + size]))
+                # The file holds an 8-byte header size, a JSON header, and then the tensor data.
+                header_size = int.from_bytes(view[:8], "little")
+                header = json.loads(bytes(view[8 : 8 + header_size]))
                 header.pop("__metadata__", None)
                 tensors: list[TensorIdentity] = []
                 for name, entry in header.items():
                     begin, end = entry["data_offsets"]
-                    if 8 + size + end > len(view):
+                    if 8 + header_size + end > len(view):
                         raise ValueError(f"tensor {name!r} ends past the file")
-                    with view[8 + size + begin : 8 + size + end] as raw:
+                    with view[8 + header_size + begin : 8 + header_size + end] as raw:
                         tensors.append(TensorIdentity(name, entry["dtype"], tuple(entry["shape"]), content_id(raw)))
         except (ValueError, KeyError) as error:
             raise ModelFilesError(
-                f"{file} is no whole safetensors file ({error})", "Fetch or convert it again"
+                f"{file} is not a valid safetensors file ({error})", "Fetch or convert it again"
             ) from error
     if not tensors:
         raise ModelFilesError(f"{file} holds no tensors", "Fetch or convert it again")
     return tensors
 
 
-def _cached(cache: Path, key: dict[str, list[int]]) -> str | None:
+def _read_cached_hash(cache: Path, file_stats: dict[str, list[int]]) -> str | None:
     try:
         content = json.loads(cache.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return None
-    if not isinstance(content, dict) or content.get("version") != _VERSION or content.get("files") != key:
+    if not isinstance(content, dict) or content.get("version") != _VERSION or content.get("files") != file_stats:
         return None
     weights = content.get("weights")
     return weights if isinstance(weights, str) and len(weights) == 64 else None
 
 
-def _store(cache: Path, content: dict[str, object]) -> None:
+def _write_cached_hash(cache: Path, content: dict[str, object]) -> None:
     temporary = cache.with_name(f"{cache.name}.{os.getpid()}")
     try:
         temporary.write_text(json.dumps(content, indent=1), encoding="utf-8")

@@ -1,14 +1,4 @@
-"""Loading a model folder onto a device, ready for paged steps.
-
-transformers builds the modules and reads the weights; the attention is ours by name (`attention.backend`), and so is
-the product with the output head, which is part of the numeric recipe:
-
-- `wxt`: logits = (W @ x.T).T. On the CPU, for the few rows of a decode step, the library's own x @ W.T reads
-  the transposed weight badly: half the speed at eight rows for Gemma's 262,144 x 640 head.
-- `linear`: x @ W.T, on CUDA.
-
-The recipe is fixed per device, never chosen at start, so that workers of one fingerprint agree.
-"""
+"""Load a model folder onto a device, using transformers' modules with Segue's paged attention."""
 
 from __future__ import annotations
 
@@ -33,16 +23,17 @@ from services.worker.engines.native.model.identity import ModelIdentity, identif
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
+# Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
 _REVISION = 1
+# How logits are computed, which is also in the fingerprint. "linear" is x @ W.T. "wxt" is (W @ x.T).T, which on a CPU
+# is twice as fast for a decode batch and a large vocabulary.
 _HEAD_PRODUCTS = {"cpu": "wxt", "cuda": "linear"}
 DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """A model on its device. `body` maps tokens to final hidden states; `head` is the output matrix `[vocab,
-    hidden]`.
-    """
+    """A model on its device. `body` is the decoder stack, and `head` is the `[vocab, hidden]` output matrix."""
 
     identity: ModelIdentity
     device: torch.device
@@ -55,7 +46,7 @@ class LoadedModel:
         return self.identity.descriptor
 
     def hidden(self, state: StepState) -> Tensor:
-        """Final hidden states `[T, hidden]` of a step's rows, whose K and V are now in their pages."""
+        """Run the decoder, which writes the step's KV cache, and return the final `[tokens, hidden]` states."""
         step = state.step
         output = self.body(
             input_ids=step.tokens, position_ids=step.positions, use_cache=False, segue_step=state, return_dict=True
@@ -63,9 +54,9 @@ class LoadedModel:
         return cast(Tensor, output.last_hidden_state)[0]
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Float32 logits `[rows, vocab]` of hidden states `[rows, hidden]`."""
-        rows_last = self.identity.variant.head_product == "wxt"
-        logits = (self.head @ hidden.T).T if rows_last else hidden @ self.head.T
+        """Turn `[rows, hidden]` states into float32 `[rows, vocab]` logits."""
+        weight_first = self.identity.variant.head_product == "wxt"
+        logits = (self.head @ hidden.T).T if weight_first else hidden @ self.head.T
         cap = self.descriptor.final_softcap
         if cap is not None:
             logits = torch.tanh(logits / cap) * cap
@@ -73,7 +64,7 @@ class LoadedModel:
 
 
 def resolve_device(device: str) -> torch.device:
-    """ "auto", "cpu", "cuda" or "cuda:N" to a device that exists. Raises UnsupportedDeviceError."""
+    """Resolve "auto", "cpu", "cuda" or "cuda:N". Raises `UnsupportedDeviceError` if there is no such device."""
     if device == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
     try:
@@ -81,7 +72,7 @@ def resolve_device(device: str) -> torch.device:
     except RuntimeError as error:
         raise UnsupportedDeviceError(f"device {device!r} is unknown", "Use auto, cpu, cuda or cuda:N") from error
     if resolved.type not in _HEAD_PRODUCTS:
-        raise UnsupportedDeviceError(f"device type {resolved.type!r} is not served", "Use auto, cpu, cuda or cuda:N")
+        raise UnsupportedDeviceError(f"device type {resolved.type!r} is not supported", "Use auto, cpu, cuda or cuda:N")
     if resolved.type == "cuda" and (resolved.index or 0) >= torch.cuda.device_count():
         raise UnsupportedDeviceError(
             f"device {device!r} does not exist: {torch.cuda.device_count()} CUDA devices are visible",
@@ -110,14 +101,14 @@ def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) 
         raise UnsupportedDeviceError(f"dtype {dtype!r} is unknown", f"Use auto, {', '.join(DTYPES)}")
     if device.type == "cpu" and dtype != "float32":
         raise UnsupportedDeviceError(
-            f"dtype {dtype!r} on a CPU is not served (its matrix products are a hundred times slower)",
+            f"dtype {dtype!r} on a CPU is not supported (its matrix products are a hundred times slower)",
             "Use float32 or auto",
         )
     return dtype
 
 
 def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[Descriptor, Variant]:
-    """Descriptor and resolved variant of a model folder, without reading its weights."""
+    """Return a model's architecture and the numeric variant that it would run as, without reading its weights."""
     from transformers import AutoConfig, GenerationConfig
 
     try:
@@ -126,7 +117,7 @@ def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[De
         config = AutoConfig.from_pretrained(str(folder), local_files_only=True)
     except (OSError, ValueError, AttributeError) as error:
         raise ModelFilesError(
-            f"{folder}/config.json cannot be read ({error})", "Point --model at a whole Hugging Face model folder"
+            f"{folder}/config.json cannot be read ({error})", "Point --model at a complete Hugging Face model folder"
         ) from error
     eos: tuple[int, ...] = ()
     if (folder / "generation_config.json").is_file():
@@ -134,8 +125,8 @@ def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[De
     descriptor = describe(config, eos=eos)
     if getattr(config, "quantization_config", None) is not None:
         raise UnsupportedArchitectureError(
-            f"{folder} holds quantised weights",
-            "Use an unquantised checkpoint, or a .gguf file (it is dequantised once)",
+            f"{folder} holds quantized weights",
+            "Use an unquantized checkpoint, or a .gguf file (it is dequantized once)",
         )
     target = resolve_device(device)
     resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
@@ -143,14 +134,15 @@ def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[De
 
 
 def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel:
-    """Loads a folder of config.json and safetensors.
+    """Load a folder that holds config.json and safetensors weights.
 
-    Raises ModelFilesError, UnsupportedArchitectureError, UnsupportedDeviceError.
+    Raises:
+        ModelError: If the files are corrupt, or the architecture, device or dtype is not supported.
     """
     from transformers import AutoModelForCausalLM
     from transformers.utils.logging import disable_progress_bar
 
-    # A bar redrawn in place is one endless line in a log.
+    # A progress bar would appear in the logs as one endless line.
     disable_progress_bar()
     descriptor, variant = inspect(folder, device, dtype)
     identity = identify(folder, descriptor, variant)
@@ -175,6 +167,6 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel
 
 
 def _text_body(model: PreTrainedModel) -> nn.Module:
-    """The decoder stack; of a multimodal checkpoint the language part."""
+    """Return the decoder stack, without the vision part of a multimodal model."""
     inner: nn.Module = model.model
     return getattr(inner, "language_model", inner)

@@ -1,7 +1,6 @@
-"""Make a model ready to load, in a process of its own.
+"""Download or convert a model in a separate process, so that the `segue` command need not import PyTorch.
 
-`python -m services.worker.engines.native.model.prepare --model X --cache-dir D` prints JSON lines: {"doing", "fraction"} while it
-works, then {"folder"} or {"error"}. The caller needs neither torch nor the time its import takes.
+The output is JSON lines: `{"stage", "fraction"}` for progress, and finally either `{"folder"}` or `{"error"}`.
 """
 
 from __future__ import annotations
@@ -15,23 +14,25 @@ from services.worker.engines.native.model.errors import ModelError
 from services.worker.engines.native.model.source import resolve
 
 
-def _say(**fields: object) -> None:
+def _print_event(**fields: object) -> None:
     sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
 def main() -> int:
-    """Entry point: exit status 1 when the model cannot be had."""
+    """Prepare the model named on the command line, and return the exit status."""
     parser = argparse.ArgumentParser(description="Make a model ready to load.")
     parser.add_argument("--model", required=True, help="a built-in name, a folder, a .gguf file or a hub id")
     parser.add_argument("--cache-dir", required=True, type=Path, help="where converted models are kept")
-    given = parser.parse_args()
+    args = parser.parse_args()
     try:
-        folder = resolve(given.model, given.cache_dir, lambda doing, fraction: _say(doing=doing, fraction=fraction))
+        folder = resolve(
+            args.model, args.cache_dir, lambda stage, fraction: _print_event(stage=stage, fraction=fraction)
+        )
     except ModelError as error:
-        _say(error=str(error))
+        _print_event(error=str(error))
         return 1
-    _say(folder=str(folder))
+    _print_event(folder=str(folder))
     return 0
 
 

@@ -1,14 +1,4 @@
-"""What `--model` names, resolved to a local folder that transformers can load.
-
-- `tiny`: the test model, written by code;
-- a path to a Hugging Face folder, used where it is;
-- a path to a .gguf file, converted once per content;
-- `owner/name`: a hub id, downloaded once (see `hub`).
-
-What is made here goes to `cache_dir/<name>`. It is built in a partial folder beside it and renamed when whole, so an
-interrupted conversion is never used; a lock file makes concurrent starters wait for one conversion instead of doing
-two. Progress is reported by callback, as (what, fraction).
-"""
+"""Resolve the `model` setting to a local folder that transformers can load."""
 
 from __future__ import annotations
 
@@ -27,21 +17,27 @@ from services.worker.engines.native.model.tiny import write_tiny
 
 BUILT_IN = ("tiny",)
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
-_FORMAT = 1  # of what the converters write: part of a cached folder's name
-_LOCK_DEADLINE_S = 1800.0
+_FORMAT_VERSION = 1  # Part of each cached folder's name. Raise it when a converter's output changes.
+_LOCK_TIMEOUT_S = 1800.0
 _LOCK_POLL_S = 0.2
 
 
 def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
-    """The folder to load, made or fetched if need be.
+    """Return a model's folder, downloading, converting or generating it on first use.
 
-    Raises ModelMissingError, ModelFilesError, HubUnreachableError, UnsupportedArchitectureError.
+    Args:
+        model: A Hugging Face id (`owner/name`), a model folder, a .gguf file, or "tiny" for the test model.
+        cache_dir: Where converted and generated models, and links to downloads, are kept.
+        progress: Receives progress reports.
+
+    Raises:
+        ModelError: If the model cannot be found, downloaded or converted.
     """
     if model == "tiny":
-        return _cached(cache_dir, f"tiny-{_FORMAT}", lambda folder: write_tiny(folder), progress)
+        return _build_once(cache_dir, f"tiny-{_FORMAT_VERSION}", write_tiny, progress)
     path = Path(model).expanduser()
     if path.is_dir():
-        return _checked(path.resolve())
+        return _check_folder(path.resolve())
     if path.is_file():
         return _from_gguf(path.resolve(), cache_dir, progress)
     looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
@@ -49,13 +45,14 @@ def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
         from services.worker.engines.native.model import hub
 
         return hub.fetch(model, cache_dir, progress)
-    what = "no such file or folder" if looks_local else "neither built in, nor a path, nor a hub id (owner/name)"
+    problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
-        f"model {model!r}: {what}", f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, a model folder or a .gguf file"
+        f"model {model!r}: {problem}",
+        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, a model folder or a .gguf file",
     )
 
 
-def _checked(folder: Path) -> Path:
+def _check_folder(folder: Path) -> Path:
     if not (folder / "config.json").is_file():
         raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
     if not any(folder.glob("*.safetensors")):
@@ -70,12 +67,17 @@ def _from_gguf(file: Path, cache_dir: Path, progress: Progress) -> Path:
 
     if file.suffix != ".gguf":
         raise ModelFilesError(f"{file} is not a .gguf file", "Pass a .gguf file or a model folder")
-    content = blake3().update_mmap(file).hexdigest()[:16]
-    name = f"{re.sub(r'[^A-Za-z0-9.-]+', '-', file.stem)}-{content}-{_FORMAT}"
-    return _cached(cache_dir, name, lambda folder: convert_gguf(file, folder, progress), progress)
+    digest = blake3().update_mmap(file).hexdigest()[:16]
+    name = f"{re.sub(r'[^A-Za-z0-9.-]+', '-', file.stem)}-{digest}-{_FORMAT_VERSION}"
+    return _build_once(cache_dir, name, lambda folder: convert_gguf(file, folder, progress), progress)
 
 
-def _cached(cache_dir: Path, name: str, build: Callable[[Path], None], progress: Progress) -> Path:
+def _build_once(cache_dir: Path, name: str, build: Callable[[Path], None], progress: Progress) -> Path:
+    """Return `cache_dir/name`, calling `build` to fill it if it does not exist.
+
+    The folder is built under another name and then renamed, so an interrupted build is never used. A file lock makes
+    workers that start together wait for a single build.
+    """
     final = cache_dir / name
     if final.is_dir():
         return final
@@ -83,13 +85,13 @@ def _cached(cache_dir: Path, name: str, build: Callable[[Path], None], progress:
     with _locked(cache_dir / f".{name}.lock", name, progress):
         if final.is_dir():
             return final
-        for stale in cache_dir.glob(f".{name}.partial*"):  # of a builder that was killed: the lock is ours now
+        for stale in cache_dir.glob(f".{name}.partial*"):  # Left by a process that was killed.
             shutil.rmtree(stale) if stale.is_dir() else stale.unlink()
         partial = cache_dir / f".{name}.partial"
         try:
             partial.mkdir()
             build(partial)
-            _sync(partial)
+            _fsync_files(partial)
             partial.rename(final)
         except BaseException:
             shutil.rmtree(partial, ignore_errors=True)
@@ -97,8 +99,8 @@ def _cached(cache_dir: Path, name: str, build: Callable[[Path], None], progress:
     return final
 
 
-def _sync(folder: Path) -> None:
-    """Contents before the rename: a crash must not leave a whole name over empty files."""
+def _fsync_files(folder: Path) -> None:
+    """Flush the files, so that a power loss after the rename cannot leave them empty."""
     for file in folder.iterdir():
         with file.open("rb") as handle:
             os.fsync(handle.fileno())
@@ -106,8 +108,8 @@ def _sync(folder: Path) -> None:
 
 @contextmanager
 def _locked(lock: Path, name: str, progress: Progress) -> Iterator[None]:
-    """Holds an exclusive lock that ends with the process. Waits for another holder, reporting it."""
-    deadline = time.monotonic() + _LOCK_DEADLINE_S
+    """Wait for an exclusive file lock. The operating system releases it if the process dies."""
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
     with lock.open("w") as handle:
         while True:
             try:
@@ -116,8 +118,8 @@ def _locked(lock: Path, name: str, progress: Progress) -> Iterator[None]:
             except BlockingIOError as error:
                 if time.monotonic() > deadline:
                     raise ModelFilesError(
-                        f"another process has been converting {name} for {_LOCK_DEADLINE_S:.0f} s",
-                        f"End it, then start again (lock: {lock})",
+                        f"another process has been converting {name} for {_LOCK_TIMEOUT_S:.0f} s",
+                        f"Stop that process, then start again (lock: {lock})",
                     ) from error
                 progress(f"waiting for another process that converts {name}", 0.0)
                 time.sleep(_LOCK_POLL_S)

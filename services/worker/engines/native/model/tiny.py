@@ -1,13 +1,10 @@
-"""A model for tests that need no prose: Gemma 3's architecture at toy size, with weights everyone can recompute.
+"""Generate the "tiny" test model: Gemma 3's architecture with four small layers and random weights.
 
-Four layers, hidden 64, both kinds of layer (window 512 and full attention), two KV heads under four query heads, a
-vocabulary of 512, context 32,768; it loads in well under a second. The weights come from Philox's raw 64-bit
-stream, mapped to uniforms by shifts and exact scalings, so that their bits depend on no library's choice of normal
-sampler. Scales are chosen for tests: the sublayers outweigh the token's own embedding in the residual stream
-(otherwise a tied head echoes its input), sharp attention makes the next token depend on distant ones (otherwise
-greedy text falls into a short cycle), and the final norm spreads the logits so that near ties are rare.
+It loads in under a second and exercises sliding-window, full and grouped-query attention. The weights are built from
+raw Philox bits, so they are identical on every platform and library version.
 
-The tokenizer is byte-level BPE: any text round-trips, and every id of the vocabulary decodes.
+The scales make KV cache bugs visible in the output. The layers outweigh the input embedding, which a tied head would
+otherwise echo. Sharp attention makes each token depend on distant ones, and widely spread logits make ties rare.
 """
 
 from __future__ import annotations
@@ -26,9 +23,7 @@ _LAYERS = ("sliding_attention", "full_attention", "sliding_attention", "full_att
 
 
 def write_tiny(folder: Path) -> None:
-    """Writes config.json, generation_config.json, model.safetensors and tokenizer.json, loadable by plain
-    transformers.
-    """
+    """Write the model and a byte-level BPE tokenizer as an ordinary Hugging Face folder."""
     from safetensors.numpy import save_file
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -72,7 +67,7 @@ def _config() -> dict[str, object]:
 
 
 def _weights() -> dict[str, npt.NDArray[np.float32]]:
-    """Every stored tensor. Gemma's norms multiply by (1 + weight), so a constant weight sets the scale after them."""
+    """Return all tensors by name. Gemma's norms multiply by (1 + weight), so a constant weight sets their gain."""
     hidden, inner, heads, kv_heads, dim = 64, 128, 4, 2, 16
     stream = np.random.Philox(key=SEED)
 
@@ -84,7 +79,7 @@ def _weights() -> dict[str, npt.NDArray[np.float32]]:
     def norm(size: int, gain: float) -> npt.NDArray[np.float32]:
         return np.full(size, gain - 1.0, dtype=np.float32)
 
-    spread = 3.0**0.5  # a uniform on [-s, s) has standard deviation s / sqrt(3)
+    spread = 3.0**0.5  # A uniform distribution on [-s, s) has standard deviation s / sqrt(3).
     weights = {"model.embed_tokens.weight": matrix(VOCAB, hidden, spread * hidden**-0.5)}
     for index in range(len(_LAYERS)):
         layer = f"model.layers.{index}."
@@ -108,7 +103,7 @@ def _weights() -> dict[str, npt.NDArray[np.float32]]:
 
 
 def _merges() -> list[tuple[str, str]]:
-    """Two-letter merges that fill the vocabulary up to 512: a space before a letter, then syllables. `Ġ` is a space."""
+    """Return enough two-character BPE merges to fill the vocabulary. `Ġ` stands for a space."""
     vowels, consonants = "aeiou", "bcdfghjklmnpqrstvwxyz"
     pairs = [("Ġ", letter) for letter in "abcdefghijklmnopqrstuvwxyz"]
     pairs += list(product(consonants, vowels)) + list(product(vowels, consonants))

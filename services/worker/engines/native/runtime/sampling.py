@@ -1,233 +1,196 @@
-"""From a row of logits to a token: penalties, bias, mask, truncation, one keyed draw.
+"""Sample a token from logits, reproducibly on any worker.
 
-The order is fixed, and part of what "the same tokens" means across workers:
+The steps run in a fixed order, and ties always go to the lowest token id:
 
-1. repetition penalty over the ids of prompt and output (Keskar et al. 2019, CTRL: positive logits divided,
-   negative multiplied), then frequency x count and presence penalties over the output alone (OpenAI's definition);
-2. logit_bias added; 3. the logits mask (grammars) sets what it forbids to -inf;
-4. temperature 0: the largest logit, the lowest id on a tie. Otherwise softmax(logits / temperature) in float64, and
-   of it what survives top_k, then top_p (the smallest set of most likely tokens whose renormalised mass reaches it),
-   then min_p (of the most likely token); equal probabilities at a cut are kept by lowest id;
-5. the draw: one Philox uniform u keyed by seed at (position, choice); the token is the first, in ascending id order, at
-   which the cumulative kept mass exceeds u x total.
-
-The output begins at tokens[output_start:], so a resumed generation rebuilds its counts by replay. Log-probabilities are
-those of the model itself: log-softmax of the raw logits, in float64.
+1. The repetition penalty applies to tokens in the prompt and the output (Keskar et al., "CTRL", 2019).
+2. The frequency and presence penalties apply to tokens in the output, as in OpenAI's API.
+3. The logit bias is added, and the grammar masks forbidden tokens.
+4. At temperature 0 the largest logit wins. Otherwise a float64 softmax is truncated by top-k, top-p and then min-p.
+5. A random number that depends only on the seed, position and choice index selects from the cumulative distribution.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from libs.controller import protocol
+from libs.controller.protocol import Sampling, TokenLogprobs
 from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
 
-_SHORTLIST = 2048  # most likely ids looked at before the whole vocabulary is sorted for top_p
+_SHORTLIST = 2048  # top_p tries this many tokens before it sorts the whole vocabulary.
 
 
 class LogitsMask(Protocol):
-    """A grammar's hold on the next token. Advanced over every output token, also the replayed ones."""
+    """The state of a grammar that constrains one output."""
 
     def advance(self, token: int) -> None:
-        """The output now ends with `token`."""
+        """Consume the next output token. A resumed stream replays its earlier output through this method."""
 
     def allowed(self) -> Tensor | None:
-        """Bool `[vocab]` on any device: which ids may come next; None: all of them."""
+        """Return a bool `[vocab]` tensor of the tokens that may come next, or None to allow all."""
 
 
-@dataclass(frozen=True, slots=True)
-class Sampling:
-    """How to choose tokens. The defaults choose greedily.
-
-    temperature >= 0 (0 is greedy); top_p in (0, 1]; top_k >= 0 (0: all); min_p in [0, 1]; repetition_penalty > 0;
-    presence and frequency penalties in logits; logit_bias by token id, in logits; logprobs: None or how many
-    alternatives to report; seed: u64, drawn once at the entrance where the client gave none.
-    """
-
-    temperature: float = 0.0
-    top_p: float = 1.0
-    top_k: int = 0
-    min_p: float = 0.0
-    repetition_penalty: float = 1.0
-    presence_penalty: float = 0.0
-    frequency_penalty: float = 0.0
-    logit_bias: tuple[tuple[int, float], ...] = ()
-    logprobs: int | None = None
-    seed: int = 0
-
-    @staticmethod
-    def from_request(params: protocol.Sampling) -> Sampling:
-        """Convert a request's parameters, where 0 means "off", to neutral values."""
-        return Sampling(
-            temperature=params.temperature,
-            top_p=params.top_p or 1.0,
-            top_k=params.top_k,
-            min_p=params.min_p,
-            repetition_penalty=params.repetition_penalty or 1.0,
-            presence_penalty=params.presence_penalty,
-            frequency_penalty=params.frequency_penalty,
-            logit_bias=params.logit_bias,
-            logprobs=None if not params.logprobs else (0 if params.logprobs == 1 else params.logprobs),
-            seed=params.seed,
-        )
-
-    def validate(self, vocab: int) -> None:
-        """Raises JobRejectedError naming the first field outside its range."""
-        checks = (
-            ("temperature", 0.0 <= self.temperature < float("inf")),
-            ("top_p", 0.0 < self.top_p <= 1.0),
-            ("top_k", self.top_k >= 0),
-            ("min_p", 0.0 <= self.min_p <= 1.0),
-            ("repetition_penalty", 0.0 < self.repetition_penalty < float("inf")),
-            ("presence_penalty", abs(self.presence_penalty) < float("inf")),
-            ("frequency_penalty", abs(self.frequency_penalty) < float("inf")),
-            ("logit_bias", all(0 <= token < vocab and bias == bias for token, bias in self.logit_bias)),
-            ("logprobs", self.logprobs is None or 0 <= self.logprobs <= vocab),
-            ("seed", 0 <= self.seed < 1 << 64),
-        )
-        for name, fine in checks:
-            if not fine:
-                raise JobRejectedError(f"{name}={getattr(self, name)!r} is outside the range Sampling states")
-
-    @property
-    def plain_greedy(self) -> bool:
-        """Whether the token is simply the argmax of the raw logits."""
-        return (
-            self.temperature == 0.0
-            and self.repetition_penalty == 1.0
-            and self.presence_penalty == 0.0
-            and self.frequency_penalty == 0.0
-            and not self.logit_bias
-        )
+MaskFactory = Callable[[], LogitsMask]
+"""Creates a grammar's state for an empty output. Segue has no built-in grammars; the engine is given them by name."""
 
 
-@dataclass(frozen=True, slots=True)
-class TokenLogprobs:
-    """Natural log-probabilities of the chosen token and of the most likely ones, best first, as (id, logprob)."""
+def create_mask(name: str, grammars: Mapping[str, MaskFactory]) -> LogitsMask | None:
+    """Create the mask that a request names, if any. Raises `JobRejectedError` for an unknown name."""
+    if not name:
+        return None
+    if name not in grammars:
+        available = ", ".join(sorted(grammars)) or "none"
+        raise JobRejectedError(f"grammar {name!r} is unknown (available: {available}); leave it empty for no grammar")
+    return grammars[name]()
 
-    chosen: float
-    top: tuple[tuple[int, float], ...]
+
+def validate_sampling(sampling: Sampling, vocab: int) -> None:
+    """Raise `JobRejectedError` for the first parameter that is out of range."""
+    valid_bias = all(0 <= token < vocab and not math.isnan(bias) for token, bias in sampling.logit_bias)
+    checks = (
+        ("temperature", 0 <= sampling.temperature < math.inf, "finite and at least 0"),
+        ("top_p", 0 <= sampling.top_p <= 1, "between 0 and 1"),
+        ("top_k", sampling.top_k >= 0, "at least 0"),
+        ("min_p", 0 <= sampling.min_p <= 1, "between 0 and 1"),
+        ("repetition_penalty", 0 <= sampling.repetition_penalty < math.inf, "finite and at least 0"),
+        ("presence_penalty", math.isfinite(sampling.presence_penalty), "finite"),
+        ("frequency_penalty", math.isfinite(sampling.frequency_penalty), "finite"),
+        ("logit_bias", valid_bias, f"a map from token ids below {vocab} to numbers"),
+        ("logprobs", 0 <= sampling.logprobs <= vocab, f"between 0 and {vocab}"),
+        ("seed", 0 <= sampling.seed < 1 << 64, "an unsigned 64-bit integer"),
+    )
+    for name, valid, requirement in checks:
+        if not valid:
+            raise JobRejectedError(f"{name}={getattr(sampling, name)!r} must be {requirement}")
 
 
 class Sampler:
-    """What one generation's sampling remembers: counts of its output, the set of all ids seen, the grammar's state."""
+    """The sampling state of one completion.
+
+    Args:
+        sampling: The request's parameters. Zero disables a parameter.
+        tokens: The prompt, followed by the earlier output if the stream is being resumed.
+        output_start: Where that output starts. It is replayed to rebuild the penalties and the grammar's state.
+        choice: The index of this completion in a request with `n > 1`.
+        mask: The grammar, if any.
+
+    Attributes:
+        takes_argmax: Whether every token is the argmax of the raw logits, which the caller can batch.
+    """
 
     def __init__(
-        self, sampling: Sampling, tokens: Sequence[int], output_start: int, choice: int, mask: LogitsMask | None
+        self,
+        sampling: Sampling,
+        tokens: Sequence[int] = (),
+        output_start: int = 0,
+        choice: int = 0,
+        mask: LogitsMask | None = None,
     ) -> None:
-        self.sampling = sampling
+        self._sampling = sampling
         self._choice = choice
         self._mask = mask
-        self._counts: Counter[int] = Counter()
-        self._seen: set[int] = set(tokens[:output_start]) if sampling.repetition_penalty != 1.0 else set()
+        self._penalize_repeats = sampling.repetition_penalty not in (0.0, 1.0)
+        penalized = self._penalize_repeats or sampling.presence_penalty or sampling.frequency_penalty
+        self.takes_argmax = mask is None and not (sampling.temperature or sampling.logit_bias or penalized)
+        self._output_counts: Counter[int] = Counter()
+        self._seen = set(tokens[:output_start] if self._penalize_repeats else ())
         for token in tokens[output_start:]:
             self.advance(token)
 
-    @property
-    def takes_argmax(self) -> bool:
-        """Whether the next token is the argmax of the raw logits, so that rows can be reduced together."""
-        return self._mask is None and self.sampling.plain_greedy
-
     def advance(self, token: int) -> None:
-        """The output now ends with `token`."""
-        self._counts[token] += 1
-        if self.sampling.repetition_penalty != 1.0:
+        """Record the next output token."""
+        self._output_counts[token] += 1
+        if self._penalize_repeats:
             self._seen.add(token)
         if self._mask is not None:
             self._mask.advance(token)
 
-    def choose(self, logits: Tensor, position: int) -> int:
-        """The token at absolute index `position`, given its raw logits `[vocab]` (left untouched).
+    def logprobs(self, logits: Tensor, token: int) -> TokenLogprobs:
+        """Return log-probabilities under the raw `[vocab]` logits. `logprobs=1` asks for no alternative tokens."""
+        logprobs = logits.double().log_softmax(0)
+        if self._sampling.logprobs <= 1:
+            return TokenLogprobs(float(logprobs[token]))
+        ids = torch.nonzero(_top_k_mask(logprobs, self._sampling.logprobs)).flatten()
+        values, order = logprobs[ids].sort(descending=True, stable=True)
+        return TokenLogprobs(float(logprobs[token]), tuple(ids[order].tolist()), tuple(values.tolist()))
 
-        Raises NotFiniteError where no logit is a number above -inf.
+    def sample(self, logits: Tensor, position: int) -> int:
+        """Choose the token at `position` in the sequence from its raw `[vocab]` logits, which are left unchanged.
+
+        Raises:
+            NotFiniteError: If a logit is NaN or every token is masked.
         """
-        shaped = self._shape(logits)
-        sampling = self.sampling
-        top = float(shaped.max())
-        if top != top or top == float("-inf"):
-            raise NotFiniteError(f"the largest logit at position {position} is {top}: no token can be chosen")
+        adjusted = self._adjust_logits(logits)
+        sampling = self._sampling
+        max_logit = float(adjusted.max())
+        if math.isnan(max_logit) or max_logit == -math.inf:
+            raise NotFiniteError(f"the largest logit at position {position} is {max_logit}: no token can be chosen")
         if sampling.temperature == 0.0:
-            return int(shaped.argmax())
-        scaled = (shaped.double() - top) / sampling.temperature
-        return draw(_truncate(scaled.exp_(), sampling), uniform(sampling.seed, position, self._choice))
+            return int(adjusted.argmax())
+        scaled = (adjusted.double() - max_logit) / sampling.temperature
+        return inverse_cdf(_truncate(scaled.exp_(), sampling), uniform(sampling.seed, position, self._choice))
 
-    def _shape(self, logits: Tensor) -> Tensor:
-        sampling = self.sampling
-        if self.takes_argmax:
-            return logits
-        shaped = logits.float().clone()
+    def _adjust_logits(self, logits: Tensor) -> Tensor:
+        """Return a copy of the logits with the penalties, the bias and the mask applied."""
+        sampling = self._sampling
+        adjusted = logits.float().clone()
         device = logits.device
         if self._seen:
             ids = torch.tensor(sorted(self._seen), dtype=torch.int64, device=device)
-            old = shaped[ids]
-            shaped[ids] = torch.where(old > 0, old / sampling.repetition_penalty, old * sampling.repetition_penalty)
-        if self._counts and (sampling.frequency_penalty != 0.0 or sampling.presence_penalty != 0.0):
-            ids = torch.tensor(list(self._counts), dtype=torch.int64, device=device)
-            counts = torch.tensor(list(self._counts.values()), dtype=torch.float32, device=device)
-            shaped[ids] -= counts * sampling.frequency_penalty + sampling.presence_penalty
+            old = adjusted[ids]
+            adjusted[ids] = torch.where(old > 0, old / sampling.repetition_penalty, old * sampling.repetition_penalty)
+        if self._output_counts and (sampling.frequency_penalty != 0.0 or sampling.presence_penalty != 0.0):
+            ids = torch.tensor(list(self._output_counts), dtype=torch.int64, device=device)
+            counts = torch.tensor(list(self._output_counts.values()), dtype=torch.float32, device=device)
+            adjusted[ids] -= counts * sampling.frequency_penalty + sampling.presence_penalty
         if sampling.logit_bias:
             ids = torch.tensor([token for token, _ in sampling.logit_bias], dtype=torch.int64, device=device)
             bias = torch.tensor([value for _, value in sampling.logit_bias], dtype=torch.float32, device=device)
-            shaped.index_add_(0, ids, bias)
+            adjusted.index_add_(0, ids, bias)
         allowed = self._mask.allowed() if self._mask is not None else None
         if allowed is not None:
-            shaped.masked_fill_(~allowed.to(device), float("-inf"))
-        return shaped
+            adjusted.masked_fill_(~allowed.to(device), float("-inf"))
+        return adjusted
 
 
-def token_logprobs(logits: Tensor, token: int, top: int) -> TokenLogprobs:
-    """Log-probabilities of the raw distribution `[vocab]`: of `token`, and of the `top` most likely ids."""
-    logprobs = logits.double().log_softmax(0)
-    if top == 0:
-        return TokenLogprobs(float(logprobs[token]), ())
-    ids = torch.nonzero(_largest(logprobs, top)).flatten()
-    values = logprobs[ids]
-    order = torch.sort(values, descending=True, stable=True).indices
-    pairs = zip(ids[order].tolist(), values[order].tolist(), strict=True)
-    return TokenLogprobs(float(logprobs[token]), tuple((int(i), float(v)) for i, v in pairs))
-
-
-def draw(weights: Tensor, u: float) -> int:
-    """Inverse CDF over ascending ids: the first id at which the cumulative weight exceeds u x total. Float64
-    `[vocab]`.
-    """
+def inverse_cdf(weights: Tensor, quantile: float) -> int:
+    """Return the first token id at which the cumulative float64 weight exceeds `quantile` of the total."""
     cumulative = weights.cumsum(0)
-    target = torch.tensor([u], dtype=torch.float64, device=weights.device) * cumulative[-1]
+    target = torch.tensor([quantile], dtype=torch.float64, device=weights.device) * cumulative[-1]
     index = int(torch.searchsorted(cumulative, target, right=True))
     if index < len(weights):
         return index
-    return int(torch.nonzero(weights)[-1])  # u x total rounded up to the total itself
+    return int(torch.nonzero(weights)[-1])  # Rounding made the target equal to the total weight.
 
 
 def _truncate(weights: Tensor, sampling: Sampling) -> Tensor:
-    """Zeroes what top_k, top_p and min_p cut. Weights are unnormalised probabilities, the largest exactly 1."""
+    """Zero the weights that top-k, top-p and min-p exclude. The weights are scaled so that the largest is 1."""
     if 0 < sampling.top_k < len(weights):
-        weights = torch.where(_largest(weights, sampling.top_k), weights, 0.0)
-    if sampling.top_p < 1.0:
-        weights = torch.where(_largest(weights, _nucleus(weights, sampling.top_p)), weights, 0.0)
+        weights = torch.where(_top_k_mask(weights, sampling.top_k), weights, 0.0)
+    if 0.0 < sampling.top_p < 1.0:
+        weights = torch.where(_top_k_mask(weights, _nucleus_size(weights, sampling.top_p)), weights, 0.0)
     if sampling.min_p > 0.0:
         weights = torch.where(weights >= sampling.min_p, weights, 0.0)
     return weights
 
 
-def _nucleus(weights: Tensor, top_p: float) -> int:
-    """How many of the most likely tokens it takes to reach the share `top_p` of the mass; at least one."""
-    goal = weights.sum() * top_p
-    shortlist = torch.topk(weights, min(_SHORTLIST, len(weights))).values.cumsum(0)
-    if float(shortlist[-1]) < float(goal):
-        shortlist = weights.sort(descending=True).values.cumsum(0)
-    return min(int((shortlist < goal).sum()) + 1, len(weights))
+def _nucleus_size(weights: Tensor, top_p: float) -> int:
+    """Return how many of the most likely tokens are needed to reach `top_p` of the total weight."""
+    target = weights.sum() * top_p
+    cumulative = torch.topk(weights, min(_SHORTLIST, len(weights))).values.cumsum(0)
+    if float(cumulative[-1]) < float(target):
+        cumulative = weights.sort(descending=True).values.cumsum(0)
+    return min(int((cumulative < target).sum()) + 1, len(weights))
 
 
-def _largest(values: Tensor, count: int) -> Tensor:
-    """Bool `[vocab]`: the `count` largest, the lowest ids first among those equal to the smallest kept."""
+def _top_k_mask(values: Tensor, count: int) -> Tensor:
+    """Return a bool mask of the `count` largest values. Unlike `torch.topk`, ties go to the lowest index."""
     if count >= len(values):
         return torch.ones_like(values, dtype=torch.bool)
     threshold = torch.topk(values, count).values[-1]

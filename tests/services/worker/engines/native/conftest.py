@@ -1,4 +1,4 @@
-"""Small models on disk, each with its plain transformers twin as the oracle."""
+"""Small random models of each supported family, loaded both by the engine and by plain transformers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, Qw
 
 from services.worker.engines.native.model.load import LoadedModel, load
 from services.worker.engines.native.model.tiny import write_tiny
-from tests.services.worker.engines.native.harness import Harness, Subject
+from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 
-def _random(folder: Path, family: str) -> None:
-    """A random checkpoint of another family. Weights are larger than transformers' defaults, so that logits differ."""
+def _write_random_model(folder: Path, family: str) -> None:
+    """Write a Llama or Qwen3 checkpoint. Its weights are larger than transformers' defaults, to spread the logits."""
     torch.manual_seed(7)
     shared = {
         "vocab_size": 300,
@@ -55,30 +55,30 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     root = tmp_path_factory.mktemp("models")
     write_tiny(root / "tiny")
     for family in ("llama", "qwen3"):
-        _random(root / family, family)
+        _write_random_model(root / family, family)
     return {name: root / name for name in ("tiny", "llama", "qwen3")}
 
 
 @pytest.fixture(scope="session")
-def subjects(folders: dict[str, Path]) -> dict[str, Subject]:
+def pairs(folders: dict[str, Path]) -> dict[str, ModelPair]:
     torch.set_num_threads(1)
     return {
-        name: Subject(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
+        name: ModelPair(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
         for name, folder in folders.items()
     }
 
 
 @pytest.fixture
-def tiny(subjects: dict[str, Subject]) -> Subject:
-    return subjects["tiny"]
+def tiny(pairs: dict[str, ModelPair]) -> ModelPair:
+    return pairs["tiny"]
 
 
 @pytest.fixture
-def model(tiny: Subject) -> LoadedModel:
+def model(tiny: ModelPair) -> LoadedModel:
     return tiny.model
 
 
 @pytest.fixture
-def harness(tiny: Subject) -> Iterator[Harness]:
+def harness(tiny: ModelPair) -> Iterator[Harness]:
     with Harness(tiny) as running:
         yield running

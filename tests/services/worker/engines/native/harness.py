@@ -1,18 +1,17 @@
-"""A device loop with a plain page allocator and a recording sink, and the teacher-forced comparison with the oracle."""
+"""Run the step loop without a page pool or a worker, and compare its output with transformers."""
 
 from __future__ import annotations
 
 import random
 import threading
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from types import TracebackType
+from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 
 import torch
 
-from libs.controller import protocol
-from libs.controller.protocol import GenerationRequest
+from libs.controller.protocol import GenerationRequest, Sampling
 from libs.paging.tables import JobStart
 from services.worker.engines.base import (
     EngineEvent,
@@ -23,23 +22,22 @@ from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.attention.step import first_page
 from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.loop import DeviceLoop
-from services.worker.engines.native.runtime.sampling import Sampling
 from services.worker.engines.paged.job import Job, JobPages
 from services.worker.engines.paged.scheduler import BatchLimits
 
 PAGE = 16
-DEADLINE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass
-class Subject:
+class ModelPair:
     """A loaded model and the same checkpoint in plain transformers."""
 
     model: LoadedModel
     reference: Any
 
     def logits(self, tokens: Sequence[int]) -> torch.Tensor:
-        """Oracle logits `[len(tokens), vocab]`: one contiguous forward, transformers' own attention and masks."""
+        """Return transformers' `[len(tokens), vocab]` logits from a single forward pass."""
         with torch.inference_mode():
             return self.reference(torch.tensor([list(tokens)])).logits[0].float()
 
@@ -47,8 +45,8 @@ class Subject:
         rng = random.Random(seed)
         return [2, *(rng.randrange(6, self.model.descriptor.vocab) for _ in range(length - 1))]
 
-    def worst_gap(self, prompt: Sequence[int], output: Sequence[int]) -> float:
-        """How far, at most, an output token's oracle logit lies below the largest at its place."""
+    def max_logit_gap(self, prompt: Sequence[int], output: Sequence[int]) -> float:
+        """Return the furthest that an output token's reference logit lies below the maximum; 0 if all are greedy."""
         logits = self.logits([*prompt, *output])[len(prompt) - 1 : -1]
         chosen = logits[torch.arange(len(output)), torch.tensor(list(output))]
         return float((logits.max(dim=1).values - chosen).max())
@@ -74,9 +72,13 @@ class FixedPages:
 
 @dataclass
 class Harness:
-    """Runs jobs over a store whose free pages are shuffled, so that no table is ever contiguous by luck."""
+    """A step loop that records its event `batches` and page table `uploads`. Entering the harness starts the loop.
 
-    subject: Subject
+    Pages are handed out in random order, so that no page table is contiguous by accident. `on_events` runs on the
+    loop's thread, which lets a test act at an exact point between two steps.
+    """
+
+    pair: ModelPair
     lanes: int = 8
     token_budget: int = 64
     pages: int = 1400
@@ -86,7 +88,7 @@ class Harness:
     batches: list[list[EngineEvent]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        layout = self.subject.model.identity.layout
+        layout = self.pair.model.identity.layout
         self.kv = KVCache(layout, {group.name: self.pages for group in layout.groups}, PAGE, torch.device("cpu"))
         self.free = {group.name: list(range(self.pages)) for group in layout.groups}
         rng = random.Random(1)
@@ -94,7 +96,7 @@ class Harness:
             rng.shuffle(pages)
         self.changed = threading.Condition()
         self.loop = DeviceLoop(
-            self.subject.model,
+            self.pair.model,
             self.kv,
             BatchLimits(self.lanes, self.token_budget),
             self.sink,
@@ -102,13 +104,14 @@ class Harness:
             threads=1,
             max_jobs=self.max_jobs,
         )
+        self.uploads = self.loop._tables.upload = Mock(wraps=self.loop._tables.upload)
 
     def __enter__(self) -> Harness:
         self.loop.start()
         return self
 
-    def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
-        self.loop.close(DEADLINE_S)
+    def __exit__(self, *_: object) -> None:
+        self.loop.close(TIMEOUT_S)
 
     def sink(self, events: Sequence[EngineEvent]) -> None:
         if self.on_events is not None:
@@ -124,22 +127,22 @@ class Harness:
         return [event.tokens[0] for event in self.events(key) if isinstance(event, TokensGenerated)]
 
     def ended(self, key: Hashable) -> EngineEvent | None:
-        found = [event for event in self.events(key) if isinstance(event, JobEnded)]
-        assert len(found) <= 1, "a job ends once"
-        return found[0] if found else None
+        ends = [event for event in self.events(key) if isinstance(event, JobEnded)]
+        assert len(ends) <= 1, "a job ends once"
+        return ends[0] if ends else None
 
     def wait(self, condition: Callable[[], bool]) -> None:
         with self.changed:
-            assert self.changed.wait_for(condition, DEADLINE_S), "the loop did not get there in time"
+            assert self.changed.wait_for(condition, TIMEOUT_S), "timed out waiting for the step loop"
 
     def finish(self, *keys: Hashable) -> None:
         self.wait(lambda: all(self.ended(key) is not None for key in keys))
 
-    def seen(self, key: Hashable, kind: type[EngineEvent], count: int = 1) -> None:
+    def wait_for_events(self, key: Hashable, kind: type[EngineEvent], count: int = 1) -> None:
         self.wait(lambda: sum(isinstance(event, kind) for event in self.events(key)) >= count)
 
     def tables(self, tokens: int) -> dict[str, list[int]]:
-        """Fresh page ids for positions [0, tokens), per group."""
+        """Allocate page tables for `tokens` tokens, by layer group name."""
         count = -(-tokens // PAGE)
         return {name: [pages.pop() for _ in range(count)] for name, pages in self.free.items()}
 
@@ -147,7 +150,7 @@ class Harness:
         self,
         key: Hashable,
         tokens: Sequence[int],
-        new: int,
+        max_new_tokens: int,
         sampling: Sampling | None = None,
         *,
         computed: int = 0,
@@ -157,16 +160,14 @@ class Harness:
         choice: int = 0,
     ) -> Job:
         if pages is None:
-            pages = self.tables(len(tokens) + new)
-        params = asdict(sampling or Sampling())
-        params["logprobs"] = 0 if params["logprobs"] is None else max(1, params["logprobs"])
+            pages = self.tables(len(tokens) + max_new_tokens)
         request = GenerationRequest(
             str(key),
             "",
             tuple(tokens),
             len(tokens) if output_start is None else output_start,
-            new,
-            sampling=protocol.Sampling(**params),
+            max_new_tokens,
+            sampling=sampling or Sampling(),
             stop_token_ids=tuple(stop),
             choice_index=choice,
         )
@@ -179,12 +180,12 @@ class Harness:
         assert ended.finish_reason, ended
         return self.output(job.assignment)
 
-    def forget_behind_window(self, tables: Mapping[str, Sequence[int]], position: int) -> dict[str, list[int]]:
-        """The tables with every entry that a query at `position` may not need replaced by a hole."""
+    def unmap_before_window(self, tables: Mapping[str, Sequence[int]], position: int) -> dict[str, list[int]]:
+        """Copy the tables, with -1 for each page that a query at `position` must not read."""
         return {
             group.name: [
                 page if index >= first_page(group, position, PAGE) else -1
                 for index, page in enumerate(tables[group.name])
             ]
-            for group in self.subject.model.identity.layout.groups
+            for group in self.pair.model.identity.layout.groups
         }

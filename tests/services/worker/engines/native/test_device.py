@@ -11,7 +11,7 @@ import torch
 from transformers import LlamaConfig
 
 from libs.service.errors import StartError
-from services.worker.engines.native import factory as engine
+from services.worker.engines.native import factory
 from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from services.worker.engines.native.model.descriptor import describe
 from services.worker.engines.native.model.load import LoadedModel, resolve_device, resolve_dtype
@@ -68,17 +68,17 @@ async def test_cuda_failure_while_loading_suggests_cpu(
     monkeypatch: pytest.MonkeyPatch, folders: dict[str, Path]
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(engine, "load", Mock(side_effect=RuntimeError("CUDA error: no kernel image\nmore advice")))
+    monkeypatch.setattr(factory, "load", Mock(side_effect=RuntimeError("CUDA error: no kernel image\nmore advice")))
     with pytest.raises(StartError, match=r"\A.*no kernel image.*driver.*--device cpu\Z"):
-        await engine.load_native_engine(WorkerSettings(model=str(folders["tiny"])))
+        await factory.load_native_engine(WorkerSettings(model=str(folders["tiny"])))
 
 
 async def test_cuda_failure_while_allocating_suggests_cpu(
     monkeypatch: pytest.MonkeyPatch, model: LoadedModel, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(engine, "KVCache", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    monkeypatch.setattr(factory, "KVCache", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
-        engine.build_native_engine(WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA))
+        factory.build_native_engine(WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA))
 
 
 def test_cpu_errors_pass_through() -> None:

@@ -11,17 +11,17 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from cli.embedded.models import DEMO_MODEL, default_cache
 from services.worker.engines.native.model.load import load
 from services.worker.engines.native.model.source import resolve
-from tests.services.worker.engines.native.harness import Harness, Subject
+from tests.services.worker.engines.native.harness import Harness, ModelPair
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def generate_and_compare(folder: Path, prompt: list[int]) -> list[int]:
-    subject = Subject(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
-    assert {weight.dtype for weight in subject.model.body.parameters()} == {torch.float32}
-    with Harness(subject, pages=16) as harness:
+    pair = ModelPair(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
+    assert {weight.dtype for weight in pair.model.body.parameters()} == {torch.float32}
+    with Harness(pair, pages=16) as harness:
         output = harness.run(harness.job("a", prompt, 8))
-    assert subject.worst_gap(prompt, output) < 1e-4
+    assert pair.max_logit_gap(prompt, output) < 1e-4
     return output
 
 

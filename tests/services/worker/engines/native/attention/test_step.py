@@ -1,7 +1,4 @@
-"""The step's geometry against the definition: each row sees exactly the positions of its window, in its own pages.
-
-Every table entry that a step may not touch is poisoned with -1, before and past what the lane holds.
-"""
+"""A step's metadata lets each token attend to exactly its own window, in its own sequence's pages."""
 
 from __future__ import annotations
 
@@ -20,19 +17,20 @@ LAYOUT = Layout.from_layers([LayerSpec(0, WINDOW, 1, 4, "float32"), LayerSpec(1,
 WIDTH = CONTEXT // PAGE
 
 
-def page_of(lane: int, logical: int) -> int:
-    """Any injective numbering will do."""
-    return (logical * LANES + lane) * 7
+def page_of(lane: int, index: int) -> int:
+    """Give each page table entry a distinct page id."""
+    return (index * LANES + lane) * 7
 
 
 def tables_for(spans: list[Span]) -> PageTables:
+    """Build page tables with -1 in every entry that the spans must not read."""
     tables = PageTables(LAYOUT, LANES, CONTEXT, PAGE, torch.device("cpu"))
     for table in tables.tables:
         table.fill_(-1)
     for span in spans:
         for group in LAYOUT.groups:
-            held = range(first_page(group, span.start, PAGE), (span.end - 1) // PAGE + 1)
-            ids = [page_of(span.lane, logical) if logical in held else -1 for logical in range(WIDTH)]
+            mapped = range(first_page(group, span.start, PAGE), (span.end - 1) // PAGE + 1)
+            ids = [page_of(span.lane, index) if index in mapped else -1 for index in range(WIDTH)]
             tables.upload(span.lane, group.name, ids)
     return tables
 
@@ -50,21 +48,21 @@ def steps(draw: st.DrawFn) -> tuple[list[Span], list[Span]]:
     return sorted(decodes, key=lambda span: -span.start), prompts
 
 
-def seen_by_row(group: GroupStep) -> dict[int, list[int]]:
-    """Row → the slots whose bias is 0, in the order gathered; each row belongs to exactly one block."""
+def slots_by_row(group: GroupStep) -> dict[int, list[int]]:
+    """Return the KV cache slots that each row attends to."""
     seen: dict[int, list[int]] = {}
     for block in group.decodes:
         pages = block.pages.view(block.end - block.start, -1)
         for index, row in enumerate(range(block.start, block.end)):
-            seen[row] = visible(pages[index], block.bias[index, 0, 0])
+            seen[row] = unmasked_slots(pages[index], block.bias[index, 0, 0])
     for prompt in group.prefills:
         for index, row in enumerate(range(prompt.start, prompt.end)):
             assert row not in seen
-            seen[row] = visible(prompt.pages, prompt.bias[0, 0, index])
+            seen[row] = unmasked_slots(prompt.pages, prompt.bias[0, 0, index])
     return seen
 
 
-def visible(pages: torch.Tensor, bias: torch.Tensor) -> list[int]:
+def unmasked_slots(pages: torch.Tensor, bias: torch.Tensor) -> list[int]:
     assert int(pages.min()) >= 0, "a poisoned entry was read"
     slots = (pages[:, None] * PAGE + torch.arange(PAGE)).flatten()
     assert set(bias.tolist()) <= {0.0, float("-inf")}
@@ -81,7 +79,7 @@ def test_rows_see_their_window_and_nothing_else(step: tuple[list[Span], list[Spa
     assert built.positions[0].tolist() == [position for _, position in rows]
     assert built.tokens[0].tolist() == [token for span in spans for token in span.tokens]
     for group, part in zip(LAYOUT.groups, built.groups, strict=True):
-        seen = seen_by_row(part)
+        seen = slots_by_row(part)
         assert sorted(seen) == list(range(len(rows)))
         for row, (lane, position) in enumerate(rows):
             first = 0 if group.window is None else max(0, position - group.window + 1)

@@ -1,4 +1,4 @@
-"""Properties of the pure iteration policy, over random lanes and queues and over whole simulated runs."""
+"""Properties of the batch scheduler over random lanes and queues."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule
+from services.worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 
 
 @st.composite
@@ -16,7 +16,7 @@ def situations(draw: st.DrawFn) -> tuple[list[LaneView], list[int], BatchLimits]
     occupied = draw(st.lists(st.integers(0, lanes - 1), unique=True, max_size=lanes))
     pending = st.one_of(st.just(1), st.integers(1, 60))
     order = draw(st.permutations(range(len(occupied))))
-    views = [LaneView(lane, draw(pending), at) for lane, at in zip(occupied, order, strict=True)]
+    views = [LaneView(lane, draw(pending), rank) for lane, rank in zip(occupied, order, strict=True)]
     return views, draw(st.lists(pending, max_size=6)), BatchLimits(lanes, tokens)
 
 
@@ -33,10 +33,10 @@ def test_every_batch_is_legal(situation: tuple[list[LaneView], list[int], BatchL
     assert all(1 <= count <= pending[lane] and pending[lane] > 1 for lane, count in batch.prefills)
     rows = len(batch.decodes) + sum(count for _, count in batch.prefills)
     assert rows <= limits.tokens
-    wanting = sum(count for count in pending.values() if count > 1)
-    given_out = sum(count for _, count in batch.prefills)
-    assert given_out == min(wanting, limits.tokens - len(batch.decodes)), "no token of the budget is wasted"
-    if wanting and limits.lanes > 1:
+    prompt_tokens = sum(count for count in pending.values() if count > 1)
+    scheduled = sum(count for _, count in batch.prefills)
+    assert scheduled == min(prompt_tokens, limits.tokens - len(batch.decodes)), "no token of the budget is wasted"
+    if prompt_tokens and limits.lanes > 1:
         assert batch.prefills, "a prompt in a lane always advances"
     assert bool(rows) == bool(pending)
 
@@ -50,7 +50,7 @@ def test_the_oldest_prompt_goes_first(situation: tuple[list[LaneView], list[int]
     assert all(count == view.pending for (_, count), view in zip(batch.prefills[:-1], prompts, strict=False))
 
 
-def test_a_prompt_under_seven_decoding_lanes_gets_its_token_each_iteration() -> None:
+def test_a_prompt_beside_seven_decoding_lanes_advances_every_step() -> None:
     limits = BatchLimits(8, 9)
     decoding = [LaneView(lane, 1, lane) for lane in range(7)]
     pending = 1000
@@ -63,9 +63,8 @@ def test_a_prompt_under_seven_decoding_lanes_gets_its_token_each_iteration() -> 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(1, 5)), min_size=1, max_size=8))
 def test_a_single_lane_never_interleaves(jobs: list[tuple[int, int]]) -> None:
-    """Whole run: rows of one job only, until it has drawn all its tokens."""
     limits, waiting = BatchLimits(1, 8), list(range(len(jobs)))
-    pending, left = [prompt for prompt, _ in jobs], [new for _, new in jobs]
+    pending, remaining = [prompt for prompt, _ in jobs], [new for _, new in jobs]
     running: int | None = None
     trace: list[int] = []
     for _ in range(1000):
@@ -79,11 +78,11 @@ def test_a_single_lane_never_interleaves(jobs: list[tuple[int, int]]) -> None:
         trace.append(running)
         pending[running] -= 1 if batch.decodes else batch.prefills[0][1]
         if pending[running] == 0:
-            left[running] -= 1
+            remaining[running] -= 1
             pending[running] = 1
-            if left[running] == 0:
+            if remaining[running] == 0:
                 running = None
-    assert left == [0] * len(jobs)
+    assert remaining == [0] * len(jobs)
     assert trace == sorted(trace)
 
 
@@ -91,3 +90,21 @@ def test_a_single_lane_never_interleaves(jobs: list[tuple[int, int]]) -> None:
 def test_budgets_that_could_starve_are_refused(lanes: int, tokens: int) -> None:
     with pytest.raises(ValueError, match="budget"):
         BatchLimits(lanes, tokens)
+
+
+@pytest.mark.parametrize(
+    ("running", "waiting", "lanes", "steps"),
+    [
+        ([2] * 8, [], 8, 2),
+        ([2] * 7, [], 8, 0),
+        ([9, 1, 5], [], 3, 1),
+        ([9, 1, 5], [3, 3, 3], 3, 7),
+        ([2] * 8, [2] * 92, 8, 24),
+        ([], [4] * 8, 8, 4),
+        ([4], [4] * 6, 8, 0),
+    ],
+)
+def test_a_new_job_gets_a_lane_after_all_waiting_jobs(
+    running: list[int], waiting: list[int], lanes: int, steps: int
+) -> None:
+    assert steps_until_free_lane(running, waiting, lanes) == steps

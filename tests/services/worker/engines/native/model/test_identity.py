@@ -1,4 +1,4 @@
-"""Fingerprints: what changes them, what must not, and the cache beside the model."""
+"""Which changes to a model alter its fingerprint, and how the hash of its weights is cached."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def fingerprint(folder: Path) -> str:
     return identify(folder, *inspect(folder, "cpu")).fingerprint
 
 
-def test_tiny_is_frozen(folder: Path) -> None:
-    """Golden: a change here loses every cache of the tiny model, and says that the same would befall real ones."""
+def test_the_tiny_model_keeps_its_fingerprint(folder: Path) -> None:
+    """If these values change, all stored KV cache becomes unreachable, for real models too."""
     descriptor, variant = inspect(folder, "cpu")
     identity = identify(folder, descriptor, variant)
     assert variant.text == "cpu.float32.none.paged-sdpa.wxt.1"
@@ -44,7 +44,7 @@ def test_tiny_is_frozen(folder: Path) -> None:
     assert descriptor.max_context == 32_768
 
 
-def test_sharding_names_and_unlisted_fields_do_not_matter(folder: Path, tmp_path: Path) -> None:
+def test_sharding_and_irrelevant_config_fields_keep_the_fingerprint(folder: Path, tmp_path: Path) -> None:
     expected = fingerprint(folder)
     moved = tmp_path / "moved"
     shutil.copytree(folder, moved)
@@ -72,14 +72,14 @@ def test_sharding_names_and_unlisted_fields_do_not_matter(folder: Path, tmp_path
         {"final_logit_softcapping": 30.0},
     ],
 )
-def test_what_changes_the_numbers_changes_the_fingerprint(folder: Path, change: dict[str, object]) -> None:
+def test_architecture_changes_alter_the_fingerprint(folder: Path, change: dict[str, object]) -> None:
     expected = fingerprint(folder)
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps(config | change))
     assert fingerprint(folder) != expected
 
 
-def test_rope_is_part_of_it(folder: Path) -> None:
+def test_rope_changes_alter_the_fingerprint(folder: Path) -> None:
     expected = fingerprint(folder)
     config = json.loads((folder / "config.json").read_text())
     config["rope_parameters"]["full_attention"]["rope_theta"] = 500_000.0
@@ -87,7 +87,7 @@ def test_rope_is_part_of_it(folder: Path) -> None:
     assert fingerprint(folder) != expected
 
 
-def test_the_cache_is_used_and_notices_changed_files(folder: Path) -> None:
+def test_the_weights_hash_is_cached_until_a_file_changes(folder: Path) -> None:
     expected = weights_identity(folder)
     cache = folder / IDENTITY_FILE
     content = json.loads(cache.read_text())
@@ -114,12 +114,12 @@ def test_damaged_weights_are_reported(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("device", "dtype"), [("tpu", "auto"), ("cuda:99", "auto"), ("cpu", "bfloat16"), ("cpu", "int3")]
 )
-def test_devices_and_dtypes_that_are_not_served(folder: Path, device: str, dtype: str) -> None:
+def test_unsupported_devices_and_dtypes_are_rejected(folder: Path, device: str, dtype: str) -> None:
     with pytest.raises(UnsupportedDeviceError):
         inspect(folder, device, dtype)
 
 
-def test_families_in_our_own_fields() -> None:
+def test_qwen3_and_multimodal_gemma3_configs_are_described() -> None:
     qwen = describe(Qwen3Config(num_hidden_layers=2, num_attention_heads=4, num_key_value_heads=2, head_dim=32))
     assert (qwen.family, qwen.windows, qwen.qk_norm, qwen.head_dim) == ("qwen3", (None, None), True, 32)
     nested = describe(Gemma3Config(text_config={"num_hidden_layers": 7, "sliding_window": 128}))

@@ -1,4 +1,4 @@
-"""Draws against an independent float64 rewrite in NumPy, on made-up logits and on the oracle's own."""
+"""Compare the sampler with an independent NumPy implementation, on random logits and on those of transformers."""
 
 from __future__ import annotations
 
@@ -11,39 +11,40 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libs.controller.protocol import Sampling
 from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
-from services.worker.engines.native.runtime.sampling import Sampler, Sampling, draw, token_logprobs
-from tests.services.worker.engines.native.harness import Harness, Subject
+from services.worker.engines.native.runtime.sampling import Sampler, inverse_cdf, validate_sampling
+from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 Row = npt.NDArray[np.float64]
 
 
-def kept_mass(logits: Row, tokens: Sequence[int], output_start: int, sampling: Sampling) -> Row:
-    """Normalised probabilities after every rule, by sorting the whole vocabulary."""
+def reference_probs(logits: Row, tokens: Sequence[int], output_start: int, sampling: Sampling) -> Row:
+    """Return the probabilities after all penalties and truncations."""
     row = logits.copy()
     for token in set(tokens):
-        factor = sampling.repetition_penalty
+        factor = sampling.repetition_penalty or 1.0
         row[token] = row[token] / factor if row[token] > 0 else row[token] * factor
     for token in set(tokens[output_start:]):
         count = list(tokens[output_start:]).count(token)
         row[token] -= count * sampling.frequency_penalty + sampling.presence_penalty
     for token, bias in sampling.logit_bias:
         row[token] += bias
-    p = np.exp((row - row.max()) / sampling.temperature)
-    order = np.argsort(-p, kind="stable")
+    probs = np.exp((row - row.max()) / sampling.temperature)
+    order = np.argsort(-probs, kind="stable")
     if sampling.top_k:
-        p[order[sampling.top_k :]] = 0.0
-    cumulative = np.cumsum(p[order]) / p.sum()
-    p[order[int(np.searchsorted(cumulative, sampling.top_p)) + 1 :]] = 0.0
-    p[p < sampling.min_p * p.max()] = 0.0
-    return p / p.sum()
+        probs[order[sampling.top_k :]] = 0.0
+    cumulative = np.cumsum(probs[order]) / probs.sum()
+    probs[order[int(np.searchsorted(cumulative, sampling.top_p or 1.0)) + 1 :]] = 0.0
+    probs[probs < sampling.min_p * probs.max()] = 0.0
+    return probs / probs.sum()
 
 
-def agrees(p: Row, token: int, u: float, slack: float) -> bool:
-    """Whether u lies in the token's interval of the cumulative distribution, give or take a float tie."""
-    high = float(p[: token + 1].sum())
-    return p[token] > 0 and high - p[token] - slack <= u <= high + slack
+def agrees(probs: Row, token: int, quantile: float, tolerance: float) -> bool:
+    """Return whether `quantile` lies in the token's interval of the cumulative distribution."""
+    high = float(probs[: token + 1].sum())
+    return probs[token] > 0 and high - probs[token] - tolerance <= quantile <= high + tolerance
 
 
 SAMPLINGS = st.builds(
@@ -64,44 +65,44 @@ SAMPLINGS = st.builds(
 
 @settings(max_examples=300, deadline=None)
 @given(SAMPLINGS, st.integers(0, 2**32 - 1), st.lists(st.integers(0, 31), min_size=1, max_size=12), st.integers(0, 3))
-def test_every_rule_against_numpy(sampling: Sampling, seed: int, tokens: list[int], choice: int) -> None:
+def test_all_parameters_agree_with_numpy(sampling: Sampling, seed: int, tokens: list[int], choice: int) -> None:
     logits = np.random.default_rng(seed).normal(0, 3, 32).astype(np.float32)
     start = len(tokens) // 2
-    state = Sampler(sampling, tokens, start, choice, None)
-    token = state.choose(torch.from_numpy(logits), len(tokens))
-    p = kept_mass(logits.astype(np.float64), tokens, start, sampling)
-    assert agrees(p, token, uniform(sampling.seed, len(tokens), choice), 1e-5)
+    sampler = Sampler(sampling, tokens, start, choice, None)
+    token = sampler.sample(torch.from_numpy(logits), len(tokens))
+    probs = reference_probs(logits.astype(np.float64), tokens, start, sampling)
+    assert agrees(probs, token, uniform(sampling.seed, len(tokens), choice), 1e-5)
 
 
-def test_equal_logits_are_cut_by_lowest_id() -> None:
+def test_ties_go_to_the_lowest_token_id() -> None:
     logits = torch.zeros(50)
     for seed in range(200):
         sampling = Sampling(temperature=1.0, top_k=7, seed=seed)
-        assert Sampler(sampling, [], 0, 0, None).choose(logits, 3) < 7
+        assert Sampler(sampling).sample(logits, 3) < 7
         sampling = Sampling(temperature=1.0, top_p=0.1, seed=seed)
-        assert Sampler(sampling, [], 0, 0, None).choose(logits, 3) < 5
+        assert Sampler(sampling).sample(logits, 3) < 5
     biased = Sampling(logit_bias=((30, 1.0), (20, 1.0)))
-    assert Sampler(biased, [], 0, 0, None).choose(logits, 0) == 20, "greedy takes the lowest id of equals"
+    assert Sampler(biased).sample(logits, 0) == 20, "greedy takes the lowest id of equals"
 
 
 @given(st.lists(st.floats(0.0, 1.0), min_size=1, max_size=30), st.floats(0.0, 1.0, exclude_max=True))
-def test_draw_never_picks_what_has_no_weight(weights: list[float], u: float) -> None:
+def test_a_token_without_weight_is_never_sampled(weights: list[float], quantile: float) -> None:
     row = torch.tensor([*weights, 0.5, 0.0], dtype=torch.float64)
-    token = draw(row, u)
+    token = inverse_cdf(row, quantile)
     assert row[token] > 0
     total = float(row.sum())
-    assert float(row[:token].sum()) <= u * total * (1 + 1e-12) + 1e-300
-    assert draw(row, 1.0 - 2.0**-53) == int(torch.nonzero(row)[-1])
+    assert float(row[:token].sum()) <= quantile * total * (1 + 1e-12) + 1e-300
+    assert inverse_cdf(row, 1.0 - 2.0**-53) == int(torch.nonzero(row)[-1])
 
 
 def test_frequencies_follow_the_distribution() -> None:
     logits = torch.tensor([0.0, 1.0, 2.0, -1.0])
-    state = Sampler(Sampling(temperature=1.0, seed=99), [], 0, 0, None)
-    drawn = np.bincount([state.choose(logits, position) for position in range(4000)], minlength=4) / 4000
-    np.testing.assert_allclose(drawn, logits.softmax(0).numpy(), atol=0.025)
+    sampler = Sampler(Sampling(temperature=1.0, seed=99))
+    frequencies = np.bincount([sampler.sample(logits, position) for position in range(4000)], minlength=4) / 4000
+    np.testing.assert_allclose(frequencies, logits.softmax(0).numpy(), atol=0.025)
 
 
-class _Odd:
+class OddTokens:
     """A grammar that allows odd ids only, and after an id divisible by three nothing below 10."""
 
     def __init__(self) -> None:
@@ -118,10 +119,10 @@ class _Odd:
 
 
 def test_mask_wins_over_bias_and_is_replayed() -> None:
-    grammar = _Odd()
-    state = Sampler(Sampling(logit_bias=((2, 100.0),)), [5, 8, 9], 1, 0, grammar)
+    grammar = OddTokens()
+    sampler = Sampler(Sampling(logit_bias=((2, 100.0),)), [5, 8, 9], 1, 0, grammar)
     assert grammar.seen == [8, 9]
-    token = state.choose(torch.zeros(32), 3)
+    token = sampler.sample(torch.zeros(32), 3)
     assert token == 11
 
 
@@ -129,7 +130,7 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
     sampling = Sampling(temperature=1.0)
     for logits in (torch.full((8,), float("nan")), torch.full((8,), float("-inf"))):
         with pytest.raises(NotFiniteError):
-            Sampler(sampling, [], 0, 0, None).choose(logits, 0)
+            Sampler(sampling).sample(logits, 0)
 
 
 @pytest.mark.parametrize(
@@ -137,28 +138,29 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
     [
         {"temperature": -1.0},
         {"temperature": float("nan")},
-        {"top_p": 0.0},
+        {"top_p": -0.1},
         {"top_k": -1},
         {"min_p": 1.5},
-        {"repetition_penalty": 0.0},
+        {"repetition_penalty": -1.0},
         {"presence_penalty": float("inf")},
         {"logit_bias": ((999, 1.0),)},
         {"logprobs": -1},
         {"seed": -1},
     ],
 )
-def test_parameters_out_of_range_are_refused_by_name(wrong: dict[str, float]) -> None:
-    with pytest.raises(JobRejectedError, match=next(iter(wrong))):
-        Sampling(**wrong).validate(32)
+def test_parameters_out_of_range_are_refused_by_name(invalid: dict[str, float]) -> None:
+    with pytest.raises(JobRejectedError, match=next(iter(invalid))):
+        validate_sampling(Sampling(**invalid), 32)
 
 
-def test_logprobs_are_the_models_own() -> None:
+def test_logprobs_come_from_the_raw_logits() -> None:
     logits = torch.tensor([0.0, 2.0, 2.0, 1.0])
-    found = token_logprobs(logits, 3, 2)
+    actual = Sampler(Sampling(logprobs=2)).logprobs(logits, 3)
     expected = logits.double().log_softmax(0).tolist()
-    assert found.chosen == pytest.approx(expected[3])
-    assert found.top == ((1, pytest.approx(expected[1])), (2, pytest.approx(expected[2])))
-    assert token_logprobs(logits, 0, 0).top == ()
+    assert actual.logprob == pytest.approx(expected[3])
+    assert actual.top_ids == (1, 2)
+    assert actual.top_logprobs == pytest.approx(expected[1:3])
+    assert Sampler(Sampling(logprobs=1)).logprobs(logits, 0).top_ids == ()
 
 
 CASES = {
@@ -173,27 +175,24 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_runtime_draws_are_those_of_the_oracle(tiny: Subject, harness: Harness, name: str) -> None:
-    """Teacher forced: each drawn token again from the oracle's logits; and a resumed attempt continues the same
-    text."""
+def test_sampled_and_resumed_outputs_match_the_reference(tiny: ModelPair, harness: Harness, name: str) -> None:
     sampling = CASES[name]
     prompt = tiny.prompt(90, seed=11)
-    harness.loop.submit(harness.job("stranger", tiny.prompt(300, seed=12), 60))
+    harness.loop.submit(harness.job("background", tiny.prompt(300, seed=12), 60))
     output = harness.run(harness.job("whole", prompt, 40, sampling, choice=2))
     logits = tiny.logits([*prompt, *output]).double().numpy()
     for index, token in enumerate(output):
         before = [*prompt, *output[:index]]
-        p = kept_mass(logits[len(before) - 1], before, len(prompt), sampling)
-        assert agrees(p, token, uniform(sampling.seed, len(before), 2), 1e-4), index
+        probs = reference_probs(logits[len(before) - 1], before, len(prompt), sampling)
+        assert agrees(probs, token, uniform(sampling.seed, len(before), 2), 1e-4), index
     resumed = harness.job("resumed", [*prompt, *output[:17]], 23, sampling, choice=2, output_start=len(prompt))
     assert harness.run(resumed) == output[17:]
     other = harness.run(harness.job("other choice", prompt, 40, sampling, choice=3))
     assert other != output
-    harness.finish("stranger")
+    harness.finish("background")
 
 
-def test_replayed_penalties_matter(tiny: Subject, harness: Harness) -> None:
-    """The resume above has teeth: counted as prompt, the same tokens draw another text."""
+def test_presence_and_frequency_penalties_ignore_the_prompt(tiny: ModelPair, harness: Harness) -> None:
     sampling = Sampling(temperature=0.7, presence_penalty=2.0, frequency_penalty=2.0, seed=6)
     prompt = tiny.prompt(90, seed=13)
     output = harness.run(harness.job("whole", prompt, 60, sampling))

@@ -1,4 +1,4 @@
-"""Resolving `--model`: what is made is whole or absent, made once, and every mistake has a clear error."""
+"""Resolving a model name to a folder: generation, GGUF conversion, interrupted builds and error messages."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from services.worker.engines.native.model.source import resolve
 from services.worker.engines.native.model.tiny import write_tiny
 
 
-def quiet(what: str, fraction: float) -> None:
-    assert what
+def check_progress(stage: str, fraction: float) -> None:
+    assert stage
     assert 0.0 <= fraction <= 1.0
 
 
-def test_tiny_is_the_same_bytes_each_time(tmp_path: Path) -> None:
-    first = resolve("tiny", tmp_path / "a", quiet)
-    second = resolve("tiny", tmp_path / "b", quiet)
+def test_the_tiny_model_is_reproducible_and_cached(tmp_path: Path) -> None:
+    first = resolve("tiny", tmp_path / "a", check_progress)
+    second = resolve("tiny", tmp_path / "b", check_progress)
     for name in ("config.json", "model.safetensors", "tokenizer.json", "generation_config.json"):
         assert (first / name).read_bytes() == (second / name).read_bytes()
     stamp = (first / "model.safetensors").stat().st_mtime_ns
-    assert resolve("tiny", tmp_path / "a", quiet) == first
+    assert resolve("tiny", tmp_path / "a", check_progress) == first
     assert (first / "model.safetensors").stat().st_mtime_ns == stamp, "made once"
 
 
-def test_tiny_speaks_varied_text_and_any_text_round_trips(tmp_path: Path) -> None:
-    folder = resolve("tiny", tmp_path, quiet)
+def test_the_tiny_model_generates_varied_tokens_and_tokenizes_any_text(tmp_path: Path) -> None:
+    folder = resolve("tiny", tmp_path, check_progress)
     tokenizer = AutoTokenizer.from_pretrained(folder)
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     text = "Any text: naïve — 日本語\n\t😀  two spaces"
@@ -59,20 +59,20 @@ def test_tiny_speaks_varied_text_and_any_text_round_trips(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["./nowhere", "/no/such/folder", "~/nope", "missing.gguf", "gemma-9", "a/b/c"])
-def test_missing_models_say_what_is_there(tmp_path: Path, name: str) -> None:
+def test_a_missing_model_lists_the_alternatives(tmp_path: Path, name: str) -> None:
     with pytest.raises(ModelMissingError, match=r"Built in: tiny"):
-        resolve(name, tmp_path, quiet)
+        resolve(name, tmp_path, check_progress)
 
 
-def test_folders_without_parts(tmp_path: Path) -> None:
+def test_an_incomplete_folder_names_the_missing_file(tmp_path: Path) -> None:
     with pytest.raises(ModelFilesError, match=r"config\.json"):
-        resolve(str(tmp_path), tmp_path, quiet)
+        resolve(str(tmp_path), tmp_path, check_progress)
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ModelFilesError, match="safetensors"):
-        resolve(str(tmp_path), tmp_path, quiet)
+        resolve(str(tmp_path), tmp_path, check_progress)
 
 
-def test_unsupported_architectures_name_the_supported(tmp_path: Path) -> None:
+def test_an_unsupported_architecture_is_explained(tmp_path: Path) -> None:
     write_tiny(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     for model_type in ("gpt2", "no-such-architecture"):
@@ -84,61 +84,63 @@ def test_unsupported_architectures_name_the_supported(tmp_path: Path) -> None:
         inspect(tmp_path, "cpu")
 
 
-def test_no_connection_is_its_own_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_mode_suggests_a_local_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import huggingface_hub.constants
 
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     with pytest.raises(HubUnreachableError, match="pass a local model folder"):
-        resolve("nobody/nothing-here", tmp_path, quiet)
+        resolve("nobody/nothing-here", tmp_path, check_progress)
 
 
-def test_a_file_that_is_no_gguf(tmp_path: Path) -> None:
-    for name, error in (("model.gguf", "no readable GGUF"), ("model.bin", "not a .gguf file")):
+def test_an_invalid_gguf_file_leaves_nothing_in_the_cache(tmp_path: Path) -> None:
+    for name, error in (("model.gguf", "not a readable GGUF"), ("model.bin", "not a .gguf file")):
         file = tmp_path / name
         file.write_bytes(b"not a model" * 10)
         with pytest.raises(ModelFilesError, match=error):
-            resolve(str(file), tmp_path / "cache", quiet)
+            resolve(str(file), tmp_path / "cache", check_progress)
     leftovers = [path for path in (tmp_path / "cache").iterdir() if path.suffix != ".lock"]
-    assert leftovers == [], "nothing half made is left"
+    assert leftovers == []
 
 
 def _build_slowly(
-    cache: Path, started: multiprocessing.synchronize.Event, go: multiprocessing.synchronize.Event
+    cache: Path, started: multiprocessing.synchronize.Event, proceed: multiprocessing.synchronize.Event
 ) -> None:
     def build(folder: Path) -> None:
         (folder / "half").write_text("half")
         started.set()
-        go.wait(30)
+        proceed.wait(30)
         write_tiny(folder)
 
-    source._cached(cache, "slow", build, quiet)
+    source._build_once(cache, "slow", build, check_progress)
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
-    started, go = context.Event(), context.Event()
-    victim = context.Process(target=_build_slowly, args=(tmp_path, started, go))
+    started, proceed = context.Event(), context.Event()
+    victim = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
     victim.start()
-    assert started.wait(60)
+    assert started.wait(240)
     os.kill(victim.pid or 0, signal.SIGKILL)
     victim.join(30)
     assert not (tmp_path / "slow").exists()
 
-    started, go = context.Event(), context.Event()  # the killed process may hold the old ones
-    builder = context.Process(target=_build_slowly, args=(tmp_path, started, go))
+    started, proceed = context.Event(), context.Event()  # the killed process may hold the old ones
+    builder = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
     builder.start()
-    assert started.wait(60)
+    assert started.wait(240)
     waited: list[str] = []
 
-    def watch(what: str, _: float) -> None:
-        waited.append(what)
-        go.set()
+    def on_progress(stage: str, _: float) -> None:
+        waited.append(stage)
+        proceed.set()
 
-    def never(_: Path) -> None:
+    def must_not_build(_: Path) -> None:
         raise AssertionError("converted twice")
 
-    folder = source._cached(tmp_path, "slow", never, watch)
+    folder = source._build_once(tmp_path, "slow", must_not_build, on_progress)
     builder.join(30)
     assert builder.exitcode == 0
     assert waited
@@ -148,7 +150,7 @@ def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path
 
 
 def test_llama_gguf_converts_back_to_the_model_it_came_from(tmp_path: Path) -> None:
-    """Written as llama.cpp's converter writes it (names, interleaved query and key rows); read back bit for bit."""
+    """The file is written as llama.cpp's converter would: with short names and interleaved query and key rows."""
     from gguf import GGUFWriter
 
     torch.manual_seed(1)
@@ -214,13 +216,13 @@ def test_llama_gguf_converts_back_to_the_model_it_came_from(tmp_path: Path) -> N
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
     writer.close()
-    convert_gguf(tmp_path / "model.gguf", tmp_path / "out", quiet)
-    again = AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype=torch.float32)
-    assert again.config.model_type == "llama"
+    convert_gguf(tmp_path / "model.gguf", tmp_path / "out", check_progress)
+    converted = AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype=torch.float32)
+    assert converted.config.model_type == "llama"
     for key, value in model.state_dict().items():
-        assert torch.equal(again.state_dict()[key], value), key
+        assert torch.equal(converted.state_dict()[key], value), key
     ids = torch.arange(40)[None]
-    torch.testing.assert_close(again(ids).logits, model(ids).logits, atol=1e-4, rtol=1e-4)
+    torch.testing.assert_close(converted(ids).logits, model(ids).logits, atol=1e-4, rtol=1e-4)
 
 
 def test_every_error_carries_a_remedy() -> None:

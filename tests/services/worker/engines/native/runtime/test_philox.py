@@ -1,5 +1,4 @@
-"""Golden vectors: Random123's known-answer tests for philox4x32 with ten rounds, and our own frozen mapping to a
-uniform."""
+"""Philox matches the Random123 library's test vectors, and its mapping to a uniform number never changes."""
 
 from __future__ import annotations
 

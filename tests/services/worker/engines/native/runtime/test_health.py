@@ -8,14 +8,14 @@ import torch
 
 from services.worker.engines.native.attention.backend import StepState
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.errors import DeviceFailedError, RuntimeClosedError
-from tests.services.worker.engines.native.harness import Harness, Subject
+from services.worker.engines.native.runtime.errors import DeviceFailedError, JobRejectedError
+from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.support.crashes import recorded_crashes
 
 
 @pytest.mark.parametrize("symptom", ["illegal memory access", "NaN"])
 async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
-    tiny: Subject, symptom: str, monkeypatch: pytest.MonkeyPatch
+    tiny: ModelPair, symptom: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nan = torch.full((1, tiny.model.descriptor.vocab), torch.nan)
     broken = Mock(return_value=nan) if symptom == "NaN" else Mock(side_effect=RuntimeError(symptom))
@@ -30,12 +30,12 @@ async def test_a_broken_device_ends_all_jobs_and_stops_the_worker(
         assert symptom in str(error)
         assert harness.ended("running").error
         assert harness.ended("waiting").cancelled
-        with pytest.raises(RuntimeClosedError):
+        with pytest.raises(JobRejectedError):
             harness.loop.submit(harness.job("late", tiny.prompt(20, seed=1), 5))
 
 
 def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
-    tiny: Subject, monkeypatch: pytest.MonkeyPatch
+    tiny: ModelPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness, forward = Harness(tiny, lanes=1), LoadedModel.hidden
     allocations: list[weakref.ref[torch.Tensor]] = []
@@ -61,9 +61,9 @@ def test_a_request_that_keeps_running_out_of_memory_does_not_stop_the_worker(
     assert probes == 10
 
 
-async def test_a_sink_that_loses_events_stops_the_worker(tiny: Subject) -> None:
-    harness, planted = Harness(tiny, lanes=1), RuntimeError("planted")
-    harness.on_events = Mock(side_effect=planted)
+async def test_a_sink_that_loses_events_stops_the_worker(tiny: ModelPair) -> None:
+    harness, injected = Harness(tiny, lanes=1), RuntimeError("planted")
+    harness.on_events = Mock(side_effect=injected)
     with recorded_crashes() as crashes, harness:
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=1), 5))
-        assert (await crashes.next())[1] is planted
+        assert (await crashes.next())[1] is injected

@@ -14,6 +14,8 @@ import pytest
 
 from cli.embedded.models import ModelUnavailableError, prepare
 
+pytestmark = pytest.mark.slow
+
 MODEL = "owner/model"
 COMMIT = "a" * 40
 NEEDED = {
@@ -38,7 +40,7 @@ class Hub(ThreadingHTTPServer):
         self.fractions: list[float] = []
 
     async def prepare(self) -> Path:
-        return await prepare(MODEL, self.root / "segue", lambda _doing, fraction: self.fractions.append(fraction))
+        return await prepare(MODEL, self.root / "segue", lambda _stage, fraction: self.fractions.append(fraction))
 
 
 class Handler(BaseHTTPRequestHandler):

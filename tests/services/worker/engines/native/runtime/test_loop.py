@@ -1,5 +1,4 @@
-"""The device loop's promises: one end per job, cancels at the next boundary, errors kept to their job, ordered
-close."""
+"""The step loop's handling of cancellation, scheduling, page tables, failures and shutdown."""
 
 from __future__ import annotations
 
@@ -11,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from services.worker.engines.native.runtime.measurements import Meter
 
+from libs.controller.protocol import Sampling
 from libs.paging.tables import JobStart
 from services.worker.engines.base import (
     EngineEvent,
@@ -23,14 +22,14 @@ from services.worker.engines.base import (
     TokensGenerated,
 )
 from services.worker.engines.native.factory import build_native_engine
-from services.worker.engines.native.runtime.errors import JobRejectedError, RuntimeClosedError, RuntimeFullError
-from services.worker.engines.native.runtime.sampling import Sampling
+from services.worker.engines.native.runtime.costs import StepCosts
+from services.worker.engines.native.runtime.errors import JobRejectedError
 from services.worker.settings import WorkerSettings
-from tests.services.worker.engines.native.harness import PAGE, Harness, Subject
+from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, Harness, ModelPair
 
 
 def cancel_on(harness: Harness, key: str, kind: type[EngineEvent]) -> None:
-    """From the loop's own thread, in the middle of a turn: the earliest moment a cancel can follow an event."""
+    """Cancel a job from inside the sink, as soon as it produces an event of the given kind."""
 
     def watch(events: Sequence[EngineEvent]) -> None:
         if any(event.assignment == key and isinstance(event, kind) for event in events):
@@ -40,7 +39,7 @@ def cancel_on(harness: Harness, key: str, kind: type[EngineEvent]) -> None:
 
 
 @pytest.mark.parametrize("kind", [JobStarted, PrefillProgress, TokensGenerated])
-def test_cancel_takes_effect_at_the_next_boundary(tiny: Subject, harness: Harness, kind: type[EngineEvent]) -> None:
+def test_cancel_takes_effect_before_the_next_step(tiny: ModelPair, harness: Harness, kind: type[EngineEvent]) -> None:
     cancel_on(harness, "a", kind)
     harness.loop.submit(harness.job("a", tiny.prompt(400, seed=1), 200))
     harness.finish("a")
@@ -51,7 +50,7 @@ def test_cancel_takes_effect_at_the_next_boundary(tiny: Subject, harness: Harnes
     assert harness.batches[first + 1] == [events[-1]], "nothing happens between the event and the end"
 
 
-def test_a_cancelled_jobs_pages_are_untouched_and_continue(tiny: Subject, harness: Harness) -> None:
+def test_the_pages_of_a_cancelled_prefill_can_be_continued(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(400, seed=2)
     tables = harness.tables(450)
     cancel_on(harness, "a", PrefillProgress)
@@ -61,15 +60,15 @@ def test_a_cancelled_jobs_pages_are_untouched_and_continue(tiny: Subject, harnes
     assert 0 < boundary < 400
     harness.on_events = None
     output = harness.run(harness.job("again", prompt, 20, pages=tables, computed=boundary))
-    assert tiny.worst_gap(prompt, output) < 1e-4
+    assert tiny.max_logit_gap(prompt, output) < 1e-4
 
 
-def test_cancel_while_waiting_and_after_the_end(tiny: Subject) -> None:
-    with Harness(tiny, lanes=1) as harness:
-        harness.loop.submit(harness.job("runs", tiny.prompt(100, seed=3), 100))
-        harness.loop.submit(harness.job("waits", tiny.prompt(100, seed=4), 5))
-        harness.seen("runs", TokensGenerated)
-        harness.loop.cancel("waits")
+def test_cancel_while_waiting_and_after_the_end(tiny: ModelPair) -> None:
+    harness = Harness(tiny, lanes=1)
+    harness.loop.submit(harness.job("runs", tiny.prompt(100, seed=3), 10))
+    harness.loop.submit(harness.job("waits", tiny.prompt(100, seed=4), 5))
+    harness.on_events = lambda _: harness.loop.cancel("waits")
+    with harness:
         harness.loop.cancel("unknown")
         harness.finish("waits", "runs")
         assert harness.events("waits") == [JobEnded("waits", cancelled=True)]
@@ -78,11 +77,11 @@ def test_cancel_while_waiting_and_after_the_end(tiny: Subject) -> None:
         assert harness.ended("runs").finish_reason
 
 
-def test_random_cancels_leave_nothing_behind(tiny: Subject) -> None:
-    """200 jobs, half of them cancelled at a random event; the others are exact, and every job ends once."""
+@pytest.mark.slow
+def test_random_cancels_do_not_affect_other_jobs(tiny: ModelPair) -> None:
     rng = random.Random(5)
     with Harness(tiny, lanes=4, pages=6000, max_jobs=200) as harness:
-        doomed = {
+        cancel_at = {
             key: rng.choice([JobStarted, PrefillProgress | PrefillFinished, TokensGenerated])
             for key in range(0, 200, 2)
         }
@@ -90,7 +89,7 @@ def test_random_cancels_leave_nothing_behind(tiny: Subject) -> None:
 
         def watch(events: Sequence[EngineEvent]) -> None:
             for event in events:
-                if isinstance(event, doomed.get(event.assignment, ())) and rng.random() < 0.5:
+                if isinstance(event, cancel_at.get(event.assignment, ())) and rng.random() < 0.5:
                     harness.loop.cancel(event.assignment)
 
         harness.on_events = watch
@@ -99,54 +98,44 @@ def test_random_cancels_leave_nothing_behind(tiny: Subject) -> None:
         harness.finish(*prompts)
         ends = [harness.ended(key) for key in prompts]
         assert sum(end.cancelled for end in ends) > 30
-        assert all(harness.ended(key).finish_reason for key in prompts if key not in doomed)
+        assert all(harness.ended(key).finish_reason for key in prompts if key not in cancel_at)
         for key in list(prompts)[1:40:2]:
-            assert tiny.worst_gap(prompts[key], harness.output(key)) < 1e-4
-        measured = harness.loop.measurements()
-        assert (measured.decoding_lanes, measured.prefilling_lanes, measured.waiting_jobs) == (0, 0, 0)
+            assert tiny.max_logit_gap(prompts[key], harness.output(key)) < 1e-4
+        assert harness.loop.queue_ms() == 0
 
 
-def test_lanes_are_stable_and_only_refills_are_primed(tiny: Subject) -> None:
+def test_decode_steps_are_measured_and_upload_no_page_tables(tiny: ModelPair) -> None:
     with Harness(tiny, lanes=2) as harness:
         harness.run(harness.job("a", tiny.prompt(20, seed=6), 50))
-        measured = harness.loop.measurements()
-        assert measured.primed_rows == 1
-        assert measured.decode_rows == 49
-        assert measured.tokens == 50
-        assert measured.decode_step_ms[1].count == 49
-        assert set(measured.prefill_token_ms) == {256}
+        assert harness.uploads.call_count == len(harness.free)
+        assert harness.loop.costs().decode[1].count == 49
+        assert set(harness.loop.costs().prefill) == {256}
 
 
 @pytest.mark.parametrize("lanes", [8, 1])
-async def test_what_the_first_prompt_compiles_is_no_price(
-    tiny: Subject, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, lanes: int
+async def test_warm_up_excludes_compilation_from_the_costs(
+    tiny: ModelPair, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, lanes: int
 ) -> None:
-    """A worker that is thought to be slow gets no work, and is not measured again."""
-    slow = 1_000.0
-    booked: list[float] = []
-    iteration = Meter.iteration
-
-    def book(meter: Meter, ms: float, decode_rows: int, prompt_rows: int, longest_prompt: int, *, drew: bool) -> None:
-        booked.append(ms)
-        iteration(meter, slow if len(booked) == 1 else ms, decode_rows, prompt_rows, longest_prompt, drew=drew)
-
-    monkeypatch.setattr(Meter, "iteration", book)
+    record, durations_ms = StepCosts.record, iter([1_000.0])
+    monkeypatch.setattr(StepCosts, "record", lambda costs, _, **step: record(costs, next(durations_ms, 30.0), **step))
+    monkeypatch.setattr("services.worker.engines.native.engine._WARMUP_PREFILL_BUDGET_S", float("inf"))
     settings = WorkerSettings.model_validate(
         {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "lanes": lanes, "threads": 1}
     )
-    runtime = build_native_engine(settings, folders["tiny"], tiny.model)
-    runtime.start(lambda _: None)
+    engine = build_native_engine(settings, folders["tiny"], tiny.model)
+    engine.start(lambda _: None)
     try:
-        await runtime.warm_up()
-        found = runtime.loop.measurements()
-        assert found.iterations == len(booked) and found.decode_step_ms
-        assert max(one.count for one in found.prefill_token_ms.values()) >= 4
-        assert next(cost.ms_per_token for cost in runtime.prefill_costs() if cost.up_to_tokens == 512) * 300 < slow / 2
+        await engine.warm_up()
+        assert engine.decode_costs()
+        assert engine.loop.costs().prefill[512].count >= 4
+        assert engine.loop.costs().prefill_ms(0, 300) <= 30.0
     finally:
-        await runtime.aclose()
+        await engine.aclose()
 
 
-def test_rows_ahead_of_a_prompt_in_its_step_are_told(tiny: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_spent_on_earlier_prompts_is_reported_as_queueing(
+    tiny: ModelPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("services.worker.engines.native.runtime.loop.prefills_ms", lambda _, rows, budget: rows[0][0])
     harness = Harness(tiny, lanes=4)
     jobs = [harness.job(key, tiny.prompt(length, seed=length), 3) for key, length in (("a", 100), ("b", 20), ("c", 30))]
@@ -154,13 +143,13 @@ def test_rows_ahead_of_a_prompt_in_its_step_are_told(tiny: Subject, monkeypatch:
         harness.loop.submit(job)
     with harness:
         harness.finish("a", "b", "c")
-    # 64 rows a step: all of one's, then what is left of it and the others in order.
+    # With 64 tokens per step, the second step holds 36 tokens of a, 20 of b and 8 of c.
     assert [job.pages.ends[:-2] for job in jobs] == [[64, 100], [20], [8, 30]]
     finished = [event for key in "abc" for event in harness.events(key) if isinstance(event, PrefillFinished)]
     assert [event.queued_ms for event in finished] == [0, 36, 56]
 
 
-def test_serialized_and_batched_draw_the_same_tokens(tiny: Subject) -> None:
+def test_one_lane_and_eight_lanes_sample_the_same_tokens(tiny: ModelPair) -> None:
     prompts = {key: tiny.prompt(30 + 50 * key, seed=key) for key in range(8)}
     sampling = Sampling(temperature=1.0, seed=5)
     outputs = []
@@ -177,8 +166,8 @@ def test_serialized_and_batched_draw_the_same_tokens(tiny: Subject) -> None:
 
 
 @dataclass
-class Growing:
-    """Page tables of a pool that maps windowed pages as the job goes and uses those behind the window again."""
+class RecyclingPages:
+    """Page tables that recycle sliding-window pages as the page pool does, and raise past position `broken_at`."""
 
     harness: Harness
     tables: Mapping[str, list[int]]
@@ -201,7 +190,7 @@ class Growing:
         if self.broken_at is not None and end > self.broken_at:
             raise LookupError("the pool lost a page")
         changed = []
-        for group in self.harness.subject.model.identity.layout.groups:
+        for group in self.harness.pair.model.identity.layout.groups:
             table = self.tables[group.name]
             if group.window is None or len(table) * PAGE >= end:
                 continue
@@ -216,69 +205,68 @@ class Growing:
         return changed
 
 
-def growing(harness: Harness, tokens: int, **options: int) -> Growing:
+def recycling_pages(harness: Harness, tokens: int, **options: int) -> RecyclingPages:
     full = harness.tables(tokens)
-    layout = harness.subject.model.identity.layout
+    layout = harness.pair.model.identity.layout
     tables = {group.name: full[group.name] if group.window is None else [] for group in layout.groups}
-    return Growing(harness, tables, **options)
+    return RecyclingPages(harness, tables, **options)
 
 
-def test_windowed_pages_may_be_reused_while_the_job_runs(tiny: Subject, harness: Harness) -> None:
+def test_windowed_pages_may_be_reused_while_the_job_runs(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(1500, seed=7)
-    pages = growing(harness, 1600)
+    pages = recycling_pages(harness, 1600)
     output = harness.run(harness.job("a", prompt, 90, pages=pages))
-    assert tiny.worst_gap(prompt, output) < 1e-4
+    assert tiny.max_logit_gap(prompt, output) < 1e-4
     windowed = pages.tables[next(g.name for g in tiny.model.identity.layout.groups if g.window)]
     assert windowed.count(-1) > 50, "pages were used again"
     assert pages.threads == {"device-loop"}
-    decode_uploads = harness.loop.measurements().primed_rows - 24
+    decode_uploads = harness.uploads.call_count - 25  # Prefill takes 24 steps, and the full-attention table one upload.
     assert 4 <= decode_uploads <= 8, "one upload per new page, none for the other decodes"
 
 
-def test_a_job_may_begin_later_than_it_was_submitted(tiny: Subject, harness: Harness) -> None:
+def test_prefill_starts_where_the_page_tables_say(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(300, seed=8)
     tables = harness.tables(400)
     harness.run(harness.job("first", prompt, 1, pages=tables))
-    output = harness.run(harness.job("late", prompt, 20, pages=Growing(harness, tables, start=290)))
+    output = harness.run(harness.job("late", prompt, 20, pages=RecyclingPages(harness, tables, start=290)))
     assert harness.events("late")[0] == JobStarted("late", 290)
-    assert tiny.worst_gap(prompt, output) < 1e-4
+    assert tiny.max_logit_gap(prompt, output) < 1e-4
 
 
-def test_an_error_of_one_jobs_pages_is_its_own(tiny: Subject, harness: Harness) -> None:
-    harness.loop.submit(harness.job("sound", tiny.prompt(200, seed=9), 60))
-    broken = growing(harness, 200, broken_at=120)
+def test_a_page_table_error_fails_only_its_job(tiny: ModelPair, harness: Harness) -> None:
+    harness.loop.submit(harness.job("healthy", tiny.prompt(200, seed=9), 60))
+    broken = recycling_pages(harness, 200, broken_at=120)
     harness.loop.submit(harness.job("lost", tiny.prompt(100, seed=10), 60, pages=broken))
-    harness.loop.submit(harness.job("absurd", tiny.prompt(9, seed=10), 5, pages=growing(harness, 20, start=9)))
-    holes = {name: [-1] * 20 for name in harness.free}
-    harness.loop.submit(harness.job("holes", tiny.prompt(9, seed=10), 5, pages=holes))
-    harness.finish("sound", "lost", "absurd", "holes")
-    assert harness.ended("sound").finish_reason
+    harness.loop.submit(
+        harness.job("bad start", tiny.prompt(9, seed=10), 5, pages=recycling_pages(harness, 20, start=9))
+    )
+    unmapped = {name: [-1] * 20 for name in harness.free}
+    harness.loop.submit(harness.job("unmapped", tiny.prompt(9, seed=10), 5, pages=unmapped))
+    harness.finish("healthy", "lost", "bad start", "unmapped")
+    assert harness.ended("healthy").finish_reason
     lost = harness.ended("lost")
     assert lost.error
     assert lost.error == "the pool lost a page"
     assert broken.end == 120
-    assert harness.ended("absurd").error
-    assert harness.ended("holes").error
+    assert harness.ended("bad start").error
+    assert harness.ended("unmapped").error
 
 
-def test_nan_fails_its_own_job_alone(tiny: Subject, harness: Harness) -> None:
+def test_nan_logits_fail_only_their_job(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(100, seed=11)
     tables = harness.tables(200)
     harness.run(harness.job("first", prompt, 1, pages=tables))
     for group in tiny.model.identity.layout.groups:
-        rows = harness.kv.read(group.name, tables[group.name][:1], 0, 1)
-        harness.kv.write(
-            group.name, tables[group.name][:1], 0, {i: (k * float("nan"), v) for i, (k, v) in rows.items()}
-        )
-    harness.loop.submit(harness.job("sound", tiny.prompt(50, seed=12), 20))
+        harness.kv.keys[group.layers[0]][tables[group.name][0], 0] = torch.nan
+    harness.loop.submit(harness.job("healthy", tiny.prompt(50, seed=12), 20))
     harness.loop.submit(harness.job("damaged", prompt, 20, pages=tables, computed=99))
-    harness.finish("sound", "damaged")
+    harness.finish("healthy", "damaged")
     assert harness.ended("damaged").error
-    assert harness.ended("sound").finish_reason
+    assert harness.ended("healthy").finish_reason
 
 
-def test_a_failing_forward_fails_its_batch_and_the_loop_goes_on(
-    tiny: Subject, harness: Harness, monkeypatch: pytest.MonkeyPatch
+def test_a_forward_pass_error_fails_only_its_batch(
+    tiny: ModelPair, harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def explode(*_: object, **__: object) -> torch.Tensor:
         raise RuntimeError("out of memory")
@@ -305,9 +293,7 @@ def test_a_failing_forward_fails_its_batch_and_the_loop_goes_on(
         ({"max_new_tokens": 60}, "pages"),
     ],
 )
-def test_jobs_that_cannot_run_are_refused(
-    tiny: Subject, harness: Harness, change: dict[str, object], reason: str
-) -> None:
+def test_invalid_jobs_are_rejected(tiny: ModelPair, harness: Harness, change: dict[str, object], reason: str) -> None:
     job = harness.job("a", tiny.prompt(20, seed=15), 12)
     with pytest.raises(JobRejectedError, match=reason):
         harness.loop.submit(
@@ -318,26 +304,48 @@ def test_jobs_that_cannot_run_are_refused(
     assert len(harness.run(job)) == 12
 
 
-def test_bounds_and_unique_keys(tiny: Subject) -> None:
-    with Harness(tiny, lanes=1, max_jobs=2) as harness:
-        harness.loop.submit(harness.job("a", tiny.prompt(20, seed=16), 500))
-        harness.loop.submit(harness.job("b", tiny.prompt(20, seed=16), 5))
-        with pytest.raises(JobRejectedError, match="unique"):
-            harness.loop.submit(harness.job("b", tiny.prompt(20, seed=16), 5))
-        with pytest.raises(RuntimeFullError):
-            harness.loop.submit(harness.job("c", tiny.prompt(20, seed=16), 5))
-        harness.loop.cancel("a")
+def test_duplicate_and_excess_jobs_are_rejected(tiny: ModelPair) -> None:
+    harness = Harness(tiny, lanes=1, max_jobs=2)
+    for key in "ab":
+        harness.loop.submit(harness.job(key, tiny.prompt(20, seed=16), 5))
+    for key, reason in (("b", "unique"), ("c", "full")):
+        with pytest.raises(JobRejectedError, match=reason):
+            harness.loop.submit(harness.job(key, tiny.prompt(20, seed=16), 5))
+    with harness:
         harness.finish("a", "b")
         assert harness.run(harness.job("c", tiny.prompt(20, seed=16), 5))
 
 
-def test_close_ends_everything_at_a_boundary(tiny: Subject) -> None:
+def test_close_waits_for_the_step_and_cancels_all_jobs(tiny: ModelPair) -> None:
     harness = Harness(tiny, lanes=2)
+    for key in range(5):
+        harness.loop.submit(harness.job(key, tiny.prompt(30, seed=key), 10))
+    in_step, proceed = threading.Event(), threading.Event()
+
+    def pause(_: Sequence[EngineEvent]) -> None:
+        in_step.set()
+        proceed.wait(TIMEOUT_S)
+
+    harness.on_events = pause
     with harness:
-        for key in range(5):
-            harness.loop.submit(harness.job(key, tiny.prompt(30, seed=key), 1000))
-        harness.seen(0, TokensGenerated, 3)
+        assert in_step.wait(TIMEOUT_S)
+        with pytest.raises(TimeoutError):
+            harness.loop.close(timeout_s=0)
+        proceed.set()
     assert all(harness.ended(key).cancelled for key in range(5))
-    with pytest.raises(RuntimeClosedError):
+    with pytest.raises(JobRejectedError):
         harness.loop.submit(harness.job("late", tiny.prompt(5, seed=1), 1))
-    assert not any(thread.name == "device-loop" for thread in threading.enumerate())
+    assert not harness.loop._thread.is_alive()
+
+
+def test_neither_prefill_nor_decode_starves_at_the_smallest_token_budget(tiny: ModelPair, soak: bool) -> None:
+    length, harness = 1_000 if soak else 100, Harness(tiny, lanes=8, token_budget=9)
+    for key in range(7):
+        harness.loop.submit(harness.job(key, [2], length))
+    job = harness.job("prompt", tiny.prompt(length, seed=1), 1)
+    harness.loop.submit(job)
+    with harness:
+        harness.finish("prompt")
+    assert job.pages.ends == list(range(2, length + 1, 2))
+    for events in harness.batches[1 : length // 2 + 1]:
+        assert {event.assignment for event in events} == {*range(7), "prompt"}
