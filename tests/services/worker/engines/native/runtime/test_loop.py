@@ -136,7 +136,7 @@ async def test_warm_up_excludes_compilation_from_the_costs(
 def test_time_spent_on_earlier_prompts_is_reported_as_queueing(
     tiny: ModelPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.worker.engines.native.runtime.loop.prefills_ms", lambda _, rows, budget: rows[0][0])
+    monkeypatch.setattr(StepCosts, "prefill_ms", lambda _, start, end: end - start)
     harness = Harness(tiny, lanes=4)
     jobs = [harness.job(key, tiny.prompt(length, seed=length), 3) for key, length in (("a", 100), ("b", 20), ("c", 30))]
     for job in jobs:
