@@ -93,7 +93,7 @@ def test_half_precision_keeps_its_bits(dtype: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pages", "start", "n"), [([1], 0, 5), ([1], 4, 0), ([12], 0, 1), ([-1], 0, 1), ([1, 2], 3, 6)]
+    ("pages", "start", "count"), [([1], 0, 5), ([1], 4, 0), ([12], 0, 1), ([-1], 0, 1), ([1, 2], 3, 6)]
 )
 def test_ranges_outside_the_pages_are_refused(pages: list[int], start: int, count: int) -> None:
     kv = create_cache()

@@ -134,7 +134,7 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"temperature": -1.0},
         {"temperature": float("nan")},
