@@ -57,13 +57,13 @@ class Worker:
         self.drainer = Drainer(
             self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain
         )
-        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.local)
+        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.peer_server)
         self.attach = AttachServer(self.interpreter, self.heartbeats)
         self._event_loop = asyncio.get_running_loop()
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self.storage.memory.listen(self._on_chunk_in_ram)
+        self.storage.ram_journal.listen(self._on_chunk_in_ram)
         self.engine.start(self.interpreter.on_engine_events)
         # Shutdown runs from the bottom up, so that no memory is freed while a request or restore still uses it.
         self._cleanup.push_async_callback(self.storage.aclose)
@@ -113,7 +113,7 @@ class Worker:
 
     async def _update_tier_costs(self) -> None:
         while True:
-            self.engine.set_tier_costs(self.storage.measurements.tiers())
+            self.engine.set_tier_costs(self.storage.tier_costs())
             await asyncio.sleep(_TIER_COST_INTERVAL_S)
 
     def _on_chunk_in_ram(self) -> None:

@@ -4,5 +4,5 @@
 `cache_index` for capacity and eviction. `ssd_files` makes the SSD tier's system calls.
 
 To add a tier, implement `base.Tier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the
-`harness` fixture of the conformance tests. The worker opens its tiers in services/worker/kv_transfer.
+`harness` fixture of the conformance tests. The worker opens its tiers in services/worker/kv_transfer/tiers.
 """

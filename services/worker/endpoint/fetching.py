@@ -7,11 +7,11 @@ from contextlib import aclosing
 
 from libs.contracts.segue.v1 import worker_pb2 as pb
 from services.worker.endpoint.errors import ChunkMissingError, StaleEpochError, TooManyPeerStreamsError
-from services.worker.kv_transfer.base import ChunksBusyError, LocalChunks
+from services.worker.kv_transfer.base import ChunkServer, StreamLimitError
 
 
 async def fetch_chunk(
-    request: pb.FetchChunkRequest, epoch: int, chunks: LocalChunks
+    request: pb.FetchChunkRequest, epoch: int, chunks: ChunkServer
 ) -> AsyncGenerator[pb.FetchChunkResponse, None]:
     """Stream one chunk object in pieces. It cannot be evicted until this generator is closed.
 
@@ -23,7 +23,7 @@ async def fetch_chunk(
     if request.epoch and request.epoch != epoch:
         raise StaleEpochError(request.epoch, epoch)
     try:
-        async with aclosing(chunks.open(request)) as pieces:
+        async with aclosing(chunks.stream(request)) as pieces:
             async for piece in pieces:
                 yield piece
     except KeyError:
@@ -32,5 +32,5 @@ async def fetch_chunk(
             remedy="fetch it from another replica or from the object store",
             values={"hash": request.hash, "group": request.group},
         ) from None
-    except ChunksBusyError as error:
+    except StreamLimitError as error:
         raise TooManyPeerStreamsError(str(error)) from None

@@ -50,7 +50,7 @@ class Observer:
             address_family(self.address),
             (self.info.model.fingerprint,),
             self._engine.stats().largest_group.total,
-            self._storage.local.node,
+            self._storage.volume_id,
         )
 
     def load(self) -> Load:
@@ -65,7 +65,7 @@ class Observer:
         """
         # A snapshot replaces the router's view of every tier, so if either source needs one, both must give one.
         device = self._engine.residency_since(cursor.device_version if cursor else None)
-        ram = self._storage.memory.since(cursor.ram_version if cursor and not device.snapshot else None)
+        ram = self._storage.ram_journal.since(cursor.ram_version if cursor and not device.snapshot else None)
         if ram.snapshot and not device.snapshot:
             device = self._engine.residency_since(None)
 
@@ -74,10 +74,10 @@ class Observer:
         inflight_hashes = frozenset(prefix.hash for prefix in inflight)
         in_ram = [
             Resident(digest, chunk.end, Tier.RAM, chunk.fingerprint, groups=chunk.groups)
-            for digest, chunk in ram.came.items()
+            for digest, chunk in ram.added.items()
         ]
         gone = [Gone(digest, Tier.GPU) for digest in device.removed]
-        gone += [Gone(digest, Tier.RAM) for digest in ram.went]
+        gone += [Gone(digest, Tier.RAM) for digest in ram.removed]
         if cursor is not None and not device.snapshot:
             gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
 
@@ -85,7 +85,7 @@ class Observer:
             worker=self.worker_id,
             epoch=self._machine.epoch,
             sequence=sequence,
-            node=self._storage.local.node,
+            node=self._storage.volume_id,
             draining=self._machine.draining,
             load=self.load(),
             lanes=self.info.lanes,
@@ -94,7 +94,7 @@ class Observer:
             models=(self.info.model.fingerprint,),
             prefill=tuple(self._engine.prefill_costs()),
             decode=tuple(self._engine.decode_costs()),
-            tiers=tuple(self._storage.measurements.tiers()),
+            tiers=tuple(self._storage.tier_costs()),
             resident=(*device.added, *in_ram, *inflight),
             gone=tuple(gone),
             snapshot=device.snapshot,
@@ -106,7 +106,7 @@ class Observer:
     def describe(self) -> worker_pb2.DescribeResponse:
         """Build the response to `Worker.Describe`."""
         snapshot, _ = self.heartbeat(0, None)
-        disk, checkpoints = self._storage.local.disk(), self._storage.checkpointer.counts()
+        disk, checkpoints = self._storage.disk_usage(), self._storage.checkpointer.status()
         response = worker_pb2.DescribeResponse(
             endpoint=cast(catalog_pb2.Endpoint, to_proto(self.endpoint())),
             models=[cast(catalog_pb2.Model, to_proto(self.info.model))],

@@ -21,7 +21,7 @@ from services.worker.endpoint.interpreter import Interpreter
 from services.worker.endpoint.observer import Observer
 from services.worker.endpoint.sinks import StreamSink
 from services.worker.endpoint.validation import validate_request
-from services.worker.kv_transfer.base import LocalChunks
+from services.worker.kv_transfer.base import ChunkServer
 
 _DEFAULT_DEADLINE_MS = 600_000
 _DEFAULT_TENANT_SALT = "00" * 32
@@ -31,7 +31,7 @@ _RETRY_AFTER_S = 1.0
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     """Implements the methods documented in worker.proto. An interceptor turns each ServiceError into a gRPC status."""
 
-    def __init__(self, interpreter: Interpreter, observer: Observer, drainer: Drainer, chunks: LocalChunks) -> None:
+    def __init__(self, interpreter: Interpreter, observer: Observer, drainer: Drainer, chunks: ChunkServer) -> None:
         self._interpreter = interpreter
         self._observer = observer
         self._drainer = drainer

@@ -1,6 +1,15 @@
 """Moves KV cache between the engine and the storage tiers: RAM, SSD, peer workers and S3.
 
-`restore` loads stored chunks into the engine, `checkpoint` saves newly computed ones, and `placement` copies or removes
-chunks at the catalog's request. `storage` opens the tiers and connects these parts. `base` is the interface that the
-endpoint uses, and `null` implements it without storage. The engine is reached only through `engines.base.KVConnector`.
+A *chunk* is the KV cache of 256 consecutive tokens, named by a hash of its whole prefix. A shorter last chunk is a
+*tail*. Each layer group of a chunk is stored as one *object*. Two computations of an object can differ in rounding, so
+its key also contains a *content id*, the hash of its bytes. Any of them is valid for a restore.
+
+- `base` is the interface that the endpoint uses. `storage` implements it by connecting the parts below, and `null`
+  implements it without storing anything.
+- `restore` loads stored chunks into the engine, and `checkpoint` saves newly computed ones.
+- `promoter` copies chunks to SSD, or deletes them, at the catalog's request.
+- `tiers` opens the tiers and decides where an object is read from. New tiers are added there.
+- `catalog` makes the calls to the catalog service.
+
+The engine is reached only through `engines.base.KVConnector`.
 """

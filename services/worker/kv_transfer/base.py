@@ -1,4 +1,4 @@
-"""The interface through which the endpoint uses KV cache storage.
+"""The interface through which the worker's endpoint uses KV cache storage.
 
 All methods are called on the event loop and must not block it. `storage.Storage` and `null.NullStorage` implement it.
 """
@@ -12,58 +12,70 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from libs.contracts.segue.v1 import worker_pb2
-from libs.controller.protocol import (
-    AssignmentId,
-    Tier,
-    TierCost,
-)
-from services.worker.engines.base import (
-    CheckpointRange,
-    ChunkLoad,
-)
+from libs.controller.protocol import AssignmentId, Tier, TierCost
+from services.worker.engines.base import CheckpointRange, ChunkLoad
 
-# --- restore ---
+# --- Restore ---
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """What to bring to the device for one assignment, in chain order."""
+    """The stored chunks to load into the engine for one request.
+
+    Attributes:
+        assignment: The request attempt whose reservation receives the KV cache.
+        fingerprint: The model variant that computed the chunks.
+        owner: The tenant's id in object keys.
+        boundary: Token position at the end of the last chunk.
+        chunks: Consecutive chunks, in prompt order.
+        spent_ms: Time already used by earlier plans for this assignment.
+    """
 
     assignment: AssignmentId
     fingerprint: str
     owner: str
     boundary: int
-    """End of the last node."""
-    nodes: tuple[ChunkLoad, ...]
+    chunks: tuple[ChunkLoad, ...]
     spent_ms: float = 0.0
-    """What earlier plans of this assignment have taken."""
+
+    @property
+    def start(self) -> int:
+        """Token position at the start of the first chunk."""
+        return self.chunks[0].node.chunk.start if self.chunks else self.boundary
 
 
 @dataclass(frozen=True, slots=True)
-class LandedNode:
-    """A node whose every fill is on the device, its upload event complete."""
+class LoadedChunk:
+    """A chunk that is now on the device.
 
-    assignment: AssignmentId
+    Attributes:
+        end: Token position at the end of the chunk.
+        tier: The slowest tier from which any of its objects came.
+        bytes: Total size of those objects.
+    """
+
     end: int
     tier: Tier
-    """Where its bytes came from: RAM, SSD, PEER or OBJECT."""
     bytes: int
 
 
 class RestoreEnd(enum.Enum):
-    """Why a restore ended. Everything but DONE leaves a shorter boundary, which is not an error."""
+    """Why a restore ended. None of these fails the request, because prefill computes whatever is missing."""
 
     DONE = "done"
     STOPPED = "stopped"
+    """The request was cancelled or the worker is shutting down."""
     GONE = "gone"
+    """No tier has the next chunk."""
     CORRUPT = "corrupt"
+    """A copy of the next chunk failed verification, and no intact copy was found."""
     UNAVAILABLE = "unavailable"
-    """The tiers answered with errors or not in time, or too late to be worth waiting for."""
+    """The tiers failed, timed out, or were slower than prefill."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreOutcome:
-    """`boundary` = end of the last landed node (the plan's start if none)."""
+    """The result of a plan. `boundary` is the end of the last loaded chunk, or the plan's start if there is none."""
 
     end: RestoreEnd
     boundary: int
@@ -71,95 +83,88 @@ class RestoreOutcome:
 
 
 class Restorer(Protocol):
-    """Brings chunks into pages. Owns fetches, staging and uploads, each bounded; concurrent requests for one chunk
-    share.
-    """
+    """Fetches stored chunks and loads them into the engine."""
 
     async def restore(
-        self, plan: RestorePlan, landed: Callable[[LandedNode], None], stop: asyncio.Event
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
-        """Runs the plan; `landed` is called on the event-loop thread once per node, in order.
+        """Run a plan, calling `on_loaded` for each chunk in order. Setting `stop` ends it after the current chunk.
 
-        Never raises for a fault of storage. A task cancelled here must still wait for its uploads before it ends.
+        Storage failures are returned, never raised. Once the call has ended, even by cancellation, it no longer writes
+        to the engine.
         """
         ...
 
-    async def aclose(self) -> None:
-        """Ends fetches and uploads; after it nothing writes to a page."""
-        ...
 
-
-# --- checkpoint ---
+# --- Checkpoint ---
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointCounts:
-    """pending: offered and not settled. dropped: skips because staging was full, since start. lost: given up, since
-    start.
+class CheckpointStatus:
+    """A summary of checkpointing for `Worker.Describe`.
+
+    Attributes:
+        pending: Offered ranges that are neither durable nor dropped yet.
+        deferred: Ranges since startup that had to wait for staging memory.
     """
 
     pending: int
     deferred: int
-    dropped: int
 
 
 class Checkpointer(Protocol):
-    """Makes ranges durable beside the decode. Never delays a token."""
+    """Saves computed KV cache in the background, without delaying decode."""
 
-    def offer(self, what: CheckpointRange) -> None:
-        """Queues the range (bounded; a range that finds the queue full is settled as given up). Returns at once."""
+    def offer(self, token_range: CheckpointRange) -> None:
+        """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 
-    def counts(self) -> CheckpointCounts:
-        """Now."""
+    def status(self) -> CheckpointStatus:
+        """Return the current backlog."""
         ...
 
-    async def drain(self, seconds: float) -> int:
-        """Finishes what is queued and staged within the time; returns how many ranges could not be published."""
-        ...
-
-    async def aclose(self) -> None:
-        """Stops; gives up what is left and releases every lease."""
+    async def drain(self, timeout_s: float) -> int:
+        """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
         ...
 
 
-# --- local chunks ---
+# --- The worker's own RAM and SSD tiers ---
 
 
 @dataclass(frozen=True, slots=True)
-class DiskUse:
-    """Bytes in the chunk directory and its cap."""
+class DiskUsage:
+    """Used bytes and capacity of the SSD tier."""
 
     used: int
     cap: int
 
 
-class ChunksBusyError(RuntimeError):
-    """As many chunk objects are being sent to peers as may be."""
+class StreamLimitError(RuntimeError):
+    """The maximum number of objects is already being sent to peers."""
 
 
-class LocalChunks(Protocol):
-    """The worker's own chunk bytes (host memory, chunk directory), as peers and the registration need them."""
+class ChunkServer(Protocol):
+    """Sends locally cached objects to other workers."""
 
-    @property
-    def node(self) -> str:
-        """UUID stored in the chunk directory; empty = no local tier."""
-        ...
+    def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
+        """Yield the requested bytes in pieces of at most 1 MiB. Errors are raised before the first piece.
 
-    def open(self, wanted: worker_pb2.FetchChunkRequest) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
-        """Pieces of at most 1 MiB. Raises, before the first piece, KeyError if the object is not there and
-        ChunksBusyError where too many are being sent.
+        Raises:
+            KeyError: If the object is not cached here.
+            StreamLimitError: If too many objects are being sent.
         """
-        ...
-
-    def disk(self) -> DiskUse:
-        """Cheap: kept by accounting."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class InMemory:
-    """One chunk or tail in host memory: where it ends, its variant, the groups held; `groups` empty = all of them."""
+class RamChunk:
+    """A chunk in the RAM tier.
+
+    Attributes:
+        end: Token position at the end of the chunk.
+        fingerprint: The model variant that computed it.
+        groups: The layer groups that are cached. Empty means all of them, which keeps heartbeats small.
+    """
 
     end: int
     fingerprint: str
@@ -167,34 +172,32 @@ class InMemory:
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryChanges:
-    """By hash. `snapshot`: `came` is everything, whatever was known before."""
+class RamChanges:
+    """Changes to the contents of the RAM tier.
+
+    Attributes:
+        version: The value to pass to the next `RamResidency.since` call.
+        added: New or changed chunks, by hash.
+        removed: Hashes of chunks that are no longer cached.
+        snapshot: If true, `added` is the complete set and replaces all earlier changes.
+    """
 
     version: int
-    came: Mapping[str, InMemory]
-    went: tuple[str, ...]
+    added: Mapping[str, RamChunk]
+    removed: tuple[str, ...]
     snapshot: bool
 
 
-class MemoryResidency(Protocol):
-    """What lies in host memory, as heartbeats tell it."""
+class RamResidency(Protocol):
+    """The contents of the RAM tier, which heartbeats report to routers."""
 
-    def since(self, version: int | None) -> MemoryChanges:
-        """What came (or changed) and went after `version`; a snapshot where None, or where that is too long ago."""
+    def since(self, version: int | None) -> RamChanges:
+        """Return the changes after `version`, or a snapshot if it is None or too old."""
         ...
 
-    def listen(self, came: Callable[[], None]) -> None:
-        """Calls `came`, from any thread, whenever something has come that is news: requests may be held for it."""
+    def listen(self, on_added: Callable[[], None]) -> None:
+        """Set a callback that runs, on any thread, after an object has entered the RAM tier."""
         ...
-
-
-# --- measurements ---
-
-
-class TierMeasurements(Protocol):
-    """What the chunk tiers measure of themselves. TIER_GPU stands for staging → device."""
-
-    def tiers(self) -> Sequence[TierCost]: ...
 
 
 class KVStorage(Protocol):
@@ -202,15 +205,29 @@ class KVStorage(Protocol):
 
     @property
     def restorer(self) -> Restorer: ...
+
     @property
     def checkpointer(self) -> Checkpointer: ...
+
     @property
-    def local(self) -> LocalChunks: ...
+    def peer_server(self) -> ChunkServer: ...
+
     @property
-    def memory(self) -> MemoryResidency: ...
+    def ram_journal(self) -> RamResidency: ...
+
     @property
-    def measurements(self) -> TierMeasurements: ...
+    def volume_id(self) -> str:
+        """The UUID of the SSD tier's directory, or empty without an SSD tier."""
+        ...
+
+    def disk_usage(self) -> DiskUsage:
+        """Return the SSD tier's usage without touching the disk."""
+        ...
+
+    def tier_costs(self) -> Sequence[TierCost]:
+        """Return the restore cost of each measured tier. `Tier.GPU` stands for the copy from host to device."""
+        ...
 
     async def aclose(self) -> None:
-        """Nothing writes to a page or a file afterwards."""
+        """Drop pending checkpoints and stop. Nothing writes to the engine, a tier or the catalog afterwards."""
         ...

@@ -1,8 +1,4 @@
-"""A worker without chunk bytes: nothing to restore from, nothing to checkpoint to, nothing for peers.
-
-The echo worker's handlers. They keep the contract: a restore ends where it began, an offered range is settled as given
-up.
-"""
+"""A `KVStorage` that stores nothing, for the echo engine and for tests."""
 
 from __future__ import annotations
 
@@ -11,99 +7,71 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from libs.contracts.segue.v1 import worker_pb2
 from libs.controller.protocol import TierCost
-from services.worker.engines.base import (
-    CheckpointRange,
-    KVConnector,
-)
+from services.worker.engines.base import CheckpointRange, KVConnector
 from services.worker.kv_transfer.base import (
-    CheckpointCounts,
-    DiskUse,
-    LandedNode,
-    MemoryChanges,
+    CheckpointStatus,
+    DiskUsage,
+    LoadedChunk,
+    RamChanges,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
 )
 
 
-class NoRestorer:
-    """Every chunk is gone."""
+class NullStorage:
+    """Storage without tiers: restores find nothing, and checkpoints are dropped at once."""
 
-    async def restore(
-        self, plan: RestorePlan, landed: Callable[[LandedNode], None], stop: asyncio.Event
-    ) -> RestoreOutcome:
-        """See Restorer."""
-        return RestoreOutcome(RestoreEnd.GONE, plan.nodes[0].node.chunk.start, "this worker keeps no chunks")
+    volume_id = ""
+
+    def __init__(self, engine: KVConnector) -> None:
+        self.restorer = _NullRestorer()
+        self.checkpointer = _NullCheckpointer(engine)
+        self.peer_server = _NullChunkServer()
+        self.ram_journal = _NullRamResidency()
+
+    def disk_usage(self) -> DiskUsage:
+        return DiskUsage(used=0, cap=0)
+
+    def tier_costs(self) -> Sequence[TierCost]:
+        return ()
 
     async def aclose(self) -> None:
-        """See Restorer."""
+        pass
 
 
-class NoCheckpointer:
-    """Gives up every range at once, so that resident routes may be evicted."""
+class _NullRestorer:
+    async def restore(
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
+    ) -> RestoreOutcome:
+        return RestoreOutcome(RestoreEnd.GONE, plan.start, "this worker has no storage tiers")
 
+
+class _NullCheckpointer:
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine
 
-    def offer(self, what: CheckpointRange) -> None:
-        """See Checkpointer."""
-        self._engine.settle_checkpoint(what, durable=False)
+    def offer(self, token_range: CheckpointRange) -> None:
+        self._engine.settle_checkpoint(token_range, durable=False)
 
-    def counts(self) -> CheckpointCounts:
-        """Nothing is ever pending, dropped or lost: there was never a place for it."""
-        return CheckpointCounts(0, 0, 0)
+    def status(self) -> CheckpointStatus:
+        return CheckpointStatus(pending=0, deferred=0)
 
-    async def drain(self, seconds: float) -> int:
-        """See Checkpointer."""
+    async def drain(self, timeout_s: float) -> int:
         return 0
 
-    async def aclose(self) -> None:
-        """See Checkpointer."""
+
+class _NullChunkServer:
+    async def stream(
+        self, request: worker_pb2.FetchChunkRequest
+    ) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
+        raise KeyError(request.hash)
+        yield worker_pb2.FetchChunkResponse()  # Never reached, but makes this method a generator.
 
 
-class NoChunks:
-    """No local tier."""
+class _NullRamResidency:
+    def since(self, version: int | None) -> RamChanges:
+        return RamChanges(0, {}, (), snapshot=version is None)
 
-    @property
-    def node(self) -> str:
-        """See LocalChunks."""
-        return ""
-
-    async def open(self, wanted: worker_pb2.FetchChunkRequest) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
-        """See LocalChunks."""
-        raise KeyError(wanted.hash)
-        yield worker_pb2.FetchChunkResponse()
-
-    def disk(self) -> DiskUse:
-        """See LocalChunks."""
-        return DiskUse(0, 0)
-
-
-class NoMemory:
-    """Nothing in host memory."""
-
-    def since(self, version: int | None) -> MemoryChanges:
-        """See MemoryResidency."""
-        return MemoryChanges(0, {}, (), snapshot=version is None)
-
-    def listen(self, came: Callable[[], None]) -> None:
-        """See MemoryResidency."""
-
-
-class NoTiers:
-    """Nothing measured."""
-
-    def tiers(self) -> Sequence[TierCost]:
-        """See TierMeasurements."""
-        return ()
-
-
-class NullStorage:
-    """A `KVStorage` that stores nothing."""
-
-    def __init__(self, engine: KVConnector) -> None:
-        self.restorer, self.checkpointer = NoRestorer(), NoCheckpointer(engine)
-        self.local, self.memory, self.measurements = NoChunks(), NoMemory(), NoTiers()
-
-    async def aclose(self) -> None:
-        """Do nothing."""
+    def listen(self, on_added: Callable[[], None]) -> None:
+        pass

@@ -10,7 +10,8 @@ from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
 from services.worker.endpoint.fetching import fetch_chunk
-from services.worker.kv_transfer.restore.local_chunks import ServedChunks
+from services.worker.kv_transfer.metrics import PeerServerCounts
+from services.worker.kv_transfer.tiers.peer_server import PeerServer
 from tests.libs.chunks.background import BackgroundLoop
 
 EPOCH = 7
@@ -19,7 +20,7 @@ EPOCH = 7
 class FetchOnly(worker_pb2_grpc.WorkerServicer):
     """A worker servicer that implements only `FetchChunk`."""
 
-    def __init__(self, chunks: ServedChunks, epoch: int = EPOCH) -> None:
+    def __init__(self, chunks: PeerServer, epoch: int = EPOCH) -> None:
         self.chunks, self.epoch = chunks, epoch
 
     async def FetchChunk(self, request, context):
@@ -41,7 +42,8 @@ class ServedPeer:
         self.peer = self.connect(self.server.target)
 
     async def _serve(self) -> None:
-        self.chunks = ServedChunks(self.directory, self.memory, streams=self._streams)
+        tiers = [tier for tier in (self.memory, self.directory) if tier is not None]
+        self.chunks = PeerServer(tiers, self._streams, PeerServerCounts())
         self.servicer = FetchOnly(self.chunks)
         self.server = GrpcServer("127.0.0.1:0", Transport())
         self.server.add(self.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker")

@@ -10,7 +10,7 @@ from libs.controller.protocol import (
 )
 from services.worker.engines.base import Engine
 from services.worker.kv_transfer.base import (
-    LandedNode,
+    LoadedChunk,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
@@ -48,22 +48,22 @@ class ScriptedRestorer:
         return storage
 
     async def restore(
-        self, plan: RestorePlan, on_loaded: Callable[[LandedNode], None], stop: asyncio.Event
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
         self.plans.append(plan)
         step = self._script.pop(0)
         if isinstance(step, Exception):
             raise step
         count, outcome = step
-        end = plan.nodes[0].node.chunk.start
-        for index, chunk in enumerate(plan.nodes[:count]):
+        end = plan.start
+        for index, chunk in enumerate(plan.chunks[:count]):
             if stop.is_set():
                 break
             if self._paused and index == 1:
                 await asyncio.wait_for(self.resume.wait(), TIMEOUT_S)
             await self._engine.load(plan.assignment, chunk, [])
             end = chunk.node.chunk.end
-            on_loaded(LandedNode(plan.assignment, end, Tier.SSD, 1_000))
+            on_loaded(LoadedChunk(end, Tier.SSD, 1_000))
         return RestoreOutcome(RestoreEnd.STOPPED if stop.is_set() else outcome, end)
 
 

@@ -1,5 +1,5 @@
-"""Checkpoint: completed ranges become durable beside the decode.
+"""Saves newly computed KV cache chunks to the storage tiers, without delaying decode.
 
-ledger (what is where on its way, pure) → capture (pages to staging) → mover (file, then object) → facts (catalog), run
-by the checkpointer. `replicas` keeps the catalog's picture of this worker's chunk directory.
+`checkpointer` runs the pipeline. `queue` tracks each chunk's stage without I/O, `capture` copies a chunk out of the
+engine and encodes it, and `tracing` adds checkpoints to their requests' traces.
 """

@@ -1,8 +1,4 @@
-"""From pages to finished objects in staging: lease, copy, release, encode. Runs on the one capture thread.
-
-The lease lasts exactly as long as the copy. Encoding and hashing come after it, on bytes of our own, and let the
-interpreter go; nothing here starts a team of threads beside the decode's.
-"""
+"""Copies a chunk of KV cache out of the engine and encodes it in the stored format, one object per layer group."""
 
 from __future__ import annotations
 
@@ -11,87 +7,84 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from libs.continuation.hashing import tokens_sha256
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import LayerGroup, Layout
 from libs.continuation.object_format import ObjectMetadata
 from libs.continuation.objects import encode_object
-from services.worker.engines.base import (
-    CheckpointRange,
-    GroupKV,
-    KVConnector,
-)
-from services.worker.kv_transfer.checkpoint.kept import KeptObjects
+from services.worker.engines.base import CheckpointRange, GroupKV, KVConnector
+from services.worker.kv_transfer.tiers.local_cache import LocalCache
+from services.worker.kv_transfer.tiers.tier_set import TOKEN_ID_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class StagedObject:
-    """One object, encoded. `data` is the whole file, which nobody changes any more."""
+    """An encoded object in host memory. `data` is the whole file and is never modified."""
 
     key: ObjectKey
     data: memoryview
 
 
-@dataclass(frozen=True, slots=True)
-class Captured:
-    """A range in staging."""
-
-    what: CheckpointRange
-    tokens_sha256: str
-    objects: tuple[StagedObject, ...]
-
-    @property
-    def bytes(self) -> int:
-        return sum(found.data.nbytes for found in self.objects)
-
-
-def largest_header(group: LayerGroup) -> int:
-    """A bound on the header of the group's objects, bytes."""
+def max_header_bytes(group: LayerGroup) -> int:
+    """Return an upper bound on the safetensors header of a layer group's objects."""
     return 1_024 + 256 * len(group.layers)
 
 
-def metadata_of(what: CheckpointRange, group: str) -> ObjectMetadata:
-    """What the range's object of a group says of itself."""
-    return ObjectMetadata(what.fingerprint, what.parent, what.hash, what.owner, group, what.start, what.end)
+def max_encoded_bytes(layout: Layout, tokens: int, skip_groups: Collection[str] = ()) -> int:
+    """Return an upper bound on the total size of a chunk's objects, for reserving memory before its capture."""
+    return sum(
+        tokens * (group.bytes_per_token + TOKEN_ID_BYTES) + max_header_bytes(group)
+        for group in layout.groups
+        if group.name not in skip_groups
+    )
 
 
 class Capturer:
-    """Copies ranges out of the pages, or, where these are gone, out of what this machine has kept of them."""
+    """Produces the objects of a chunk. It blocks, and runs on the checkpointer's single capture thread."""
 
-    def __init__(self, engine: KVConnector, layout: Layout, kept: KeptObjects) -> None:
-        self._engine, self._layout, self._kept = engine, layout, kept
+    def __init__(self, engine: KVConnector, layout: Layout, cache: LocalCache) -> None:
+        self._engine = engine
+        self._layout = layout
+        self._cache = cache
 
-    def size(self, what: CheckpointRange, without: Collection[str] = ()) -> int:
-        """Most bytes the objects of a range may have, but for groups in `without`: what staging must admit."""
-        tokens = what.end - what.start
-        return sum(
-            tokens * (group.bytes_per_token + 4) + largest_header(group)
-            for group in self._layout.groups
-            if group.name not in without
-        )
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> list[StagedObject] | None:
+        """Return the chunk's objects, or None if its KV cache is no longer on this worker.
 
-    def capture(self, what: CheckpointRange, without: Collection[str]) -> Captured | None:
-        """The groups that still hold the range, but for those in `without`; None: neither resident nor kept."""
-        groups = self._engine.capture(what, without)
-        if groups is None:
-            return self._of_kept(what, without)
-        objects = [self._encode(what, self._layout.group(name), kv) for name, kv in groups.items()]
-        return Captured(what, tokens_sha256(what.tokens), tuple(objects))
+        The result omits `skip_groups` and groups whose sliding window has moved past the chunk, so it may be empty.
+        """
+        kv_by_group = self._engine.capture(token_range, skip_groups)
+        if kv_by_group is None:
+            return self._read_from_cache(token_range, skip_groups)
+        return [_encode(token_range, self._layout.group(name), kv) for name, kv in kv_by_group.items()]
 
-    def _of_kept(self, what: CheckpointRange, without: Collection[str]) -> Captured | None:
-        """A chunk may lack windowed groups, never the others."""
-        wanted = [group.name for group in self._layout.groups if group.name not in without]
-        objects = [StagedObject(key, data) for key, data in self._kept.objects(what, wanted)]
-        there = {found.key.group for found in objects}
-        whole = all(group.window or group.name in there or group.name in without for group in self._layout.groups)
-        return Captured(what, tokens_sha256(what.tokens), tuple(objects)) if objects and whole else None
+    def _read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
+        """Recover an evicted chunk that an earlier attempt wrote to RAM or SSD but could not upload."""
+        objects: list[StagedObject] = []
+        for group in self._layout.groups:
+            if group.name in skip_groups:
+                continue
+            cached = self._cache.read_verified(token_range.fingerprint, token_range.owner, token_range.hash, group.name)
+            if cached is not None:
+                objects.append(StagedObject(*cached))
+            elif not group.window:
+                return None  # A chunk is useless without its full-attention layers.
+        return objects or None
 
-    def _encode(self, what: CheckpointRange, group: LayerGroup, kv: GroupKV) -> StagedObject:
-        encoded = encode_object(metadata_of(what, group.name), group, what.tokens, kv.keys, kv.values)
-        # Writable and aligned, as uploads from host memory want it.
-        data = np.empty(encoded.size, np.uint8).data
-        at = 0
-        for part in encoded.parts:
-            data[at : at + part.nbytes] = part.cast("B")
-            at += part.nbytes
-        return StagedObject(encoded.key, data)
+
+def _encode(token_range: CheckpointRange, group: LayerGroup, kv: GroupKV) -> StagedObject:
+    metadata = ObjectMetadata(
+        token_range.fingerprint,
+        token_range.parent,
+        token_range.hash,
+        token_range.owner,
+        group.name,
+        token_range.start,
+        token_range.end,
+    )
+    encoded = encode_object(metadata, group, token_range.tokens, kv.keys, kv.values)
+    # The RAM tier keeps this buffer and engines build tensors on it, so it must be aligned and writable.
+    data = np.empty(encoded.size, np.uint8).data
+    offset = 0
+    for part in encoded.parts:
+        data[offset : offset + part.nbytes] = part.cast("B")
+        offset += part.nbytes
+    return StagedObject(encoded.key, data)

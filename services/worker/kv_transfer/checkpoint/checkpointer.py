@@ -1,435 +1,420 @@
-"""Runs the checkpoint pipeline: one task per step, each waking when the ledger changes.
+"""Saves computed KV cache chunks in the background. Each chunk passes through four steps:
 
-    ask the catalog → capture (one thread, low priority) → file and object (few threads) → publish (batched)
+1. **Look up** the chunk in the catalog, and skip the layer groups that are already stored.
+2. **Capture** it from the engine into *staging*, a bounded amount of host memory. Chunks wait in order for space.
+3. **Write** it to RAM and SSD, upload it to S3, and free its staging memory.
+4. **Publish** it in the catalog. This comes last, so that a crash never leaves a record without its bytes.
 
-Staging is admitted by bytes before a range is captured and given back when its objects are durable or nobody wants them
-any more. A range that finds it full is skipped, counted, and stays the next to be tried: chains stay in order. While
-store or catalog are away, each step tries again with backoff, until the range's patience is over. What was given up so
-is offered once more by a drain: this worker may be the only one that has it.
+Catalog and S3 failures are retried until the chunk times out. Checkpoints never block admission, so a chunk can also be
+evicted before its capture. A dropped chunk has two more chances:
 
-Checkpoints never block admission: a range whose pages are evicted before its capture is dropped and counted. When a
-range fails because an ancestor is missing (dropped here, or lost from the catalog or the bucket), its route is
-backfilled: the whole resident chain is offered again, and only the chunks that the store lacks are uploaded.
+- *Backfill:* when a gap in a stored prefix is found, the engine offers the sequence again from its start.
+- *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
-Everything on the event loop is bookkeeping; copies, hashes, files and sockets are on the threads.
+The event loop only does bookkeeping. Copying, hashing and writing run on low-priority threads.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from libs.chunks.errors import TierError
+from libs.continuation.hashing import tokens_sha256
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.controller.catalog_facts import Chunk, Receipt
 from libs.service.logs import get_logger
 from libs.supervision import spawn
-from services.worker.engines.base import (
-    CheckpointRange,
-    KVConnector,
-)
-from services.worker.kv_transfer.base import CheckpointCounts
-from services.worker.kv_transfer.checkpoint.capture import Captured, Capturer
-from services.worker.kv_transfer.checkpoint.facts import CatalogAwayError, CatalogFacts, RefusedError
-from services.worker.kv_transfer.checkpoint.ledger import End, Entry, Ledger, Settlement, Stage
-from services.worker.kv_transfer.checkpoint.mover import Moved, Mover
-from services.worker.kv_transfer.checkpoint.settings import CheckpointMetrics, CheckpointSettings
-from services.worker.kv_transfer.checkpoint.spans import Spans
-from services.worker.kv_transfer.threads import low_priority
+from services.worker.engines.base import CheckpointRange, KVConnector
+from services.worker.kv_transfer.base import CheckpointStatus
+from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
+from services.worker.kv_transfer.checkpoint.capture import Capturer, StagedObject, max_encoded_bytes
+from services.worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
+from services.worker.kv_transfer.checkpoint.tracing import CheckpointTracer
+from services.worker.kv_transfer.metrics import CheckpointCounts
+from services.worker.kv_transfer.retry import RetryDelay
+from services.worker.kv_transfer.settings import CheckpointSettings
+from services.worker.kv_transfer.threads import background_executor, run_to_completion
+from services.worker.kv_transfer.tiers.tier_set import TierSet
 
 log = get_logger(__name__)
 
 T = TypeVar("T")
 
-_TICK_S = 0.5
-_FIRST_PAUSE_S = 0.1
-_LONGEST_PAUSE_S = 5.0
-_COPIES_LIMIT = 256
-_GIVEN_UP_LIMIT = 4_096
-_GIVEN_UP = frozenset({End.TOO_LATE, End.ORPHAN, End.QUEUE_FULL, End.FAILED})
-# Failures that an immediate second attempt from resident pages can fix, unlike a stalled store or a full queue.
-_BACKFILL_AFTER = frozenset({End.ORPHAN, End.MISSING_PARENT, End.EVICTED, End.NOT_RESIDENT, End.FAILED})
+_EXPIRY_INTERVAL_S = 0.5
+_MAX_CACHE_ONLY_RANGES = 256
+_MAX_DRAIN_RETRIES = 4_096
+_RETRY_ON_DRAIN = frozenset({Outcome.TIMED_OUT, Outcome.ORPHAN, Outcome.QUEUE_FULL, Outcome.FAILED})
+# An immediate second attempt can fix these, unlike a stalled object store or a full queue.
+_BACKFILL_AFTER = frozenset(
+    {Outcome.ORPHAN, Outcome.MISSING_PARENT, Outcome.EVICTED, Outcome.NOT_RESIDENT, Outcome.FAILED}
+)
 
 
 class ChunkCheckpointer:
-    """Implements `Checkpointer`. Made inside the event loop.
-
-    node: UUID of the chunk directory, empty without one. kept: called for each object newly in it whose fact stands.
-    """
+    """The `Checkpointer` for real tiers. Creating it starts its tasks on the running event loop."""
 
     def __init__(
         self,
-        *,
-        layout: Layout,
-        capturer: Capturer,
-        mover: Mover,
-        facts: CatalogFacts,
         engine: KVConnector,
-        node: str,
-        kept: Callable[[ObjectKey], None],
+        layout: Layout,
+        tiers: TierSet,
+        catalog: CatalogClient,
         settings: CheckpointSettings,
-        metrics: CheckpointMetrics,
-        clock: Callable[[], float] = time.monotonic,
+        counts: CheckpointCounts,
     ) -> None:
-        self._groups = frozenset(group.name for group in layout.groups)
-        self._capturer, self._mover, self._facts, self._engine = capturer, mover, facts, engine
-        self._node, self._kept, self._settings, self._clock = node, kept, settings, clock
-        self.metrics = metrics
-        self._ledger = Ledger(settings.pending_ranges)
-        self._captures = ThreadPoolExecutor(1, thread_name_prefix="capture", initializer=low_priority)
-        self._uploads = ThreadPoolExecutor(settings.uploads, thread_name_prefix="upload", initializer=low_priority)
-        self._spans = Spans()
-        self._staged = 0
-        self._moved: dict[str, Moved] = {}
-        self._given_up: OrderedDict[str, CheckpointRange] = OrderedDict()
-        self._copies: deque[CheckpointRange] = deque(maxlen=_COPIES_LIMIT)
-        self._wakes = [asyncio.Event() for _ in range(3)]
-        self._idle = asyncio.Event()
-        self._idle.set()
-        self._movers: set[asyncio.Task[None]] = set()
-        self._lost_in_drain: set[str] | None = None
+        self._engine = engine
+        self._layout = layout
+        self._cache = tiers.local
+        self._store = tiers.store
+        self._catalog = catalog
+        self._settings = settings
+        self._counts = counts
+        self._queue = CheckpointQueue(settings.max_pending, [group.name for group in layout.groups])
+        self._capturer = Capturer(engine, layout, tiers.local)
+        self._tracer = CheckpointTracer()
+        self._capture_executor = background_executor(1, "capture")
+        self._upload_executor = background_executor(settings.upload_threads, "upload")
+        self._staged_bytes = 0
+        # Chunks that were already in S3. They are copied to RAM and SSD when there is no other work.
+        self._cache_only: deque[CheckpointRange] = deque(maxlen=_MAX_CACHE_ONLY_RANGES)
+        self._drain_retries: OrderedDict[str, CheckpointRange] = OrderedDict()
+        self._dropped_during_drain: set[str] | None = None
+        self._changed = asyncio.Event()
         self._closed = False
-        self._steps = [
-            spawn(step(), name=f"checkpoint {step.__name__}")
-            for step in (self._ask, self._capture, self._publish, self._expire)
-        ]
+        self._tasks = {
+            spawn(self._lookup_loop(), name="checkpoint lookup"),
+            spawn(self._capture_loop(), name="checkpoint capture"),
+            spawn(self._publish_loop(), name="checkpoint publish"),
+            spawn(self._expiry_loop(), name="checkpoint expiry"),
+        }
 
-    # ----------------------------------------------------------------------------------------------------- the protocol
-
-    def offer(self, what: CheckpointRange) -> None:
-        """See `Checkpointer.offer`."""
-        self.metrics.offered += 1
-        self._spans.offered(what)
+    def offer(self, token_range: CheckpointRange) -> None:
+        """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
+        self._counts.offered += 1
+        self._tracer.start(token_range)
         if self._closed:
-            self._apply([Settlement(what, End.CLOSED)])
+            self._apply([Settlement(token_range, Outcome.CLOSED)])
         else:
-            self._apply(self._ledger.offer(what, self._clock()))
+            self._apply(self._queue.offer(token_range, time.monotonic()))
 
-    def counts(self) -> CheckpointCounts:
-        """See `Checkpointer.counts`."""
-        return CheckpointCounts(self._ledger.offers, self.metrics.deferred, self.metrics.dropped)
+    def status(self) -> CheckpointStatus:
+        """Return the current backlog."""
+        pending = sum(len(checkpoint.offers) for checkpoint in self._queue.pending())
+        return CheckpointStatus(pending, self._counts.deferred)
 
-    async def drain(self, seconds: float) -> int:
-        """See `Checkpointer.drain`."""
-        again = deque(self._given_up.values())
-        self._given_up.clear()
-        lost = self._lost_in_drain = set[str]()
+    async def drain(self, timeout_s: float) -> int:
+        """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
+        retries = deque(self._drain_retries.values())
+        self._drain_retries.clear()
+        unsaved = self._dropped_during_drain = set[str]()
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._idle.wait()
-                while again:
-                    for _ in range(min(len(again), self._settings.pending_ranges)):
-                        self.metrics.offered_again += 1
-                        self.offer(again.popleft())
-                    await self._idle.wait()
-        self._lost_in_drain = None
-        return len(lost | {entry.what.hash for entry in self._ledger.remaining()} | {what.hash for what in again})
+            async with asyncio.timeout(timeout_s):
+                await self._wait_until_empty()
+                while retries:
+                    for _ in range(min(len(retries), self._settings.max_pending)):
+                        self._counts.drain_retries += 1
+                        self.offer(retries.popleft())
+                    await self._wait_until_empty()
+        self._dropped_during_drain = None
+        unsaved.update(checkpoint.range.hash for checkpoint in self._queue.pending())
+        unsaved.update(token_range.hash for token_range in retries)
+        return len(unsaved)
 
     async def aclose(self) -> None:
-        """See `Checkpointer.aclose`. Objects being written are finished or fail within their timeout."""
+        """Wait for the writes that have been started, then drop all pending checkpoints. Idempotent."""
         if self._closed:
             return
         self._closed = True
-        tasks = [*self._steps, *self._movers]
-        for task in tasks:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        loop = asyncio.get_running_loop()
-        for pool in (self._captures, self._uploads):
-            pool.shutdown(wait=False, cancel_futures=True)
-            await loop.run_in_executor(None, pool.shutdown)
-        for entry in self._ledger.remaining():
-            self._apply(self._ledger.settle(entry, End.CLOSED))
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for executor in (self._capture_executor, self._upload_executor):
+            await asyncio.to_thread(executor.shutdown)
+        for checkpoint in self._queue.pending():
+            self._settle(checkpoint, Outcome.CLOSED)
 
-    # --------------------------------------------------------------------------------------------------------- settling
+    # --- Step 1: look up ---
 
-    def _apply(self, settlements: Sequence[Settlement]) -> None:
-        metrics = self.metrics
-        for settlement in settlements:
-            end = settlement.end
-            self._moved.pop(settlement.what.hash, None)
-            self._spans.settled(settlement)
-            self._remember(settlement)
-            if end.durable:
-                metrics.durable += 1
-                metrics.known += end is End.KNOWN
+    async def _lookup_loop(self) -> None:
+        retry = RetryDelay()
+        while True:
+            chain = self._queue.start_lookup(self._settings.batch_size)
+            if not chain:
+                await self._wait_for_change()
+                continue
+            try:
+                stored = await self._catalog.stored_groups([checkpoint.range for checkpoint in chain])
+            except CatalogUnavailableError as error:
+                self._counts.catalog_failed += 1
+                self._queue.retry(chain)
+                await retry.wait(error.retry_after_s)
+                continue
+            except CatalogRefusedError:
+                # The lookup only saves work. Publishing will reveal a real problem.
+                self._counts.lookup_refused += len(chain)
+                stored = {}
+            retry.reset()
+            for checkpoint in chain:
+                already_durable = self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ()))
+                if already_durable and self._cache.tiers:
+                    self._cache_only.append(checkpoint.range)
+                self._apply(already_durable)
+
+    # --- Step 2: capture ---
+
+    async def _capture_loop(self) -> None:
+        while True:
+            self._drop_evicted()
+            checkpoint = self._queue.next_to_capture()
+            if checkpoint is not None:
+                if reserved := self._reserve_staging(checkpoint.range, checkpoint.stored_groups):
+                    await self._stage(checkpoint, reserved)
+                    continue
+                if not checkpoint.deferred:
+                    checkpoint.deferred = True
+                    self._counts.deferred += 1
+            elif self._cache_only and not self._queue:
+                await self._cache_durable_chunk(self._cache_only.popleft())
+                continue
+            await self._wait_for_change()
+
+    async def _stage(self, checkpoint: Checkpoint, reserved_bytes: int) -> None:
+        """Capture a chunk, and hand it and the staging memory it really uses to an upload task."""
+        checkpoint.stage = Stage.CAPTURING
+        used_bytes = 0
+        try:
+            objects = await self._capture(checkpoint.range, checkpoint.stored_groups)
+        except Exception as error:
+            # For example, the device ran out of memory during the copy. Other chunks may still succeed.
+            self._fail(checkpoint, error)
+        else:
+            if not objects:
+                # An empty list means that only sliding-window groups are missing, and the engine has freed them.
+                nothing_to_add = objects is not None and checkpoint.stored_groups
+                self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
+            elif not checkpoint.settled:  # An ancestor may have been dropped during the capture.
+                used_bytes = sum(staged.data.nbytes for staged in objects)
+                self._counts.captured_bytes += used_bytes
+                self._tracer.record_capture(checkpoint.range, used_bytes)
+                checkpoint.stage = Stage.UPLOADING
+                task = spawn(self._write(checkpoint, objects, used_bytes), name=f"upload {checkpoint.range.hash[:12]}")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+        finally:
+            self._release_staging(reserved_bytes - used_bytes)
+
+    async def _cache_durable_chunk(self, token_range: CheckpointRange) -> None:
+        """Copy a chunk that needs no upload to RAM and SSD, so that its next restore is local."""
+        reserved_bytes = self._reserve_staging(token_range)
+        if not reserved_bytes:
+            return
+        try:
+            objects = await self._capture(token_range) or []
+            for key in await self._on_upload_thread(partial(self._store_locally, objects)):
+                self._cache.report_replica(key, pb.REPLICA_STATE_READY)
+        except Exception as error:
+            self._cache.counts.fills_dropped += 1
+            log.error("local copy of a durable chunk failed", chunk=token_range.hash, exc_info=error)
+        finally:
+            self._release_staging(reserved_bytes)
+
+    async def _capture(
+        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
+    ) -> list[StagedObject] | None:
+        capture = partial(self._capturer.capture, token_range, skip_groups)
+        return await run_to_completion(asyncio.get_running_loop().run_in_executor(self._capture_executor, capture))
+
+    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> int:
+        """Reserve memory for a chunk. Return the bytes reserved, or 0 if it does not fit now."""
+        size = max_encoded_bytes(self._layout, token_range.end - token_range.start, skip_groups)
+        if self._staged_bytes + size > self._settings.staging_bytes:
+            return 0
+        self._staged_bytes += size
+        self._counts.staged_bytes = self._staged_bytes
+        return size
+
+    def _release_staging(self, size: int) -> None:
+        self._staged_bytes -= size
+        self._counts.staged_bytes = self._staged_bytes
+        self._changed.set()
+
+    # --- Step 3: write ---
+
+    async def _write(self, checkpoint: Checkpoint, objects: Sequence[StagedObject], staged_bytes: int) -> None:
+        retry = RetryDelay()
+        try:
+            checkpoint.on_ssd = await self._on_upload_thread(partial(self._store_locally, objects))
+            while checkpoint.record is None and not checkpoint.settled:
+                try:
+                    checkpoint.record = await self._on_upload_thread(partial(self._upload, checkpoint.range, objects))
+                except TierError:
+                    self._counts.put_failed += 1
+                    await retry.wait()
+            if not checkpoint.settled:
+                checkpoint.stage = Stage.UPLOADED
+        except Exception as error:
+            self._fail(checkpoint, error)
+        finally:
+            self._release_staging(staged_bytes)
+
+    async def _on_upload_thread(self, work: Callable[[], T]) -> T:
+        return await run_to_completion(asyncio.get_running_loop().run_in_executor(self._upload_executor, work))
+
+    def _store_locally(self, objects: Sequence[StagedObject]) -> tuple[ObjectKey, ...]:
+        """Write objects to RAM and SSD, and return the keys that reached the SSD."""
+        return tuple(staged.key for staged in objects if self._cache.store(staged.key, staged.data))
+
+    def _upload(self, token_range: CheckpointRange, objects: Sequence[StagedObject]) -> Chunk:
+        """Upload objects to S3 and return the chunk's catalog record. It is safe to repeat after a `TierError`."""
+        receipts: list[Receipt] = []
+        for staged in objects:
+            key, size = staged.key, staged.data.nbytes
+            stored = self._store.put(key, [staged.data], timeout_s=self._settings.put_timeout_s)
+            receipts.append(Receipt(key.group, self._store.bucket, key.text, stored.etag, size, key.content_id))
+        return Chunk(
+            hash=token_range.hash,
+            parent=token_range.parent,
+            start=token_range.start,
+            end=token_range.end,
+            tokens_sha256=tokens_sha256(token_range.tokens),
+            owner=token_range.owner,
+            receipts=tuple(receipts),
+            tail=token_range.tail,
+        )
+
+    # --- Step 4: publish ---
+
+    async def _publish_loop(self) -> None:
+        retry = RetryDelay()
+        while True:
+            batch = self._queue.start_publish(self._settings.batch_size)
+            if not batch:
+                await self._wait_for_change()
+                continue
+            try:
+                await self._publish(batch)
+            except CatalogUnavailableError as error:
+                self._counts.catalog_failed += 1
+                self._queue.retry(batch)
+                await retry.wait(error.retry_after_s)
             else:
-                metrics.dropped += 1
-                metrics.dropped_not_resident += end is End.NOT_RESIDENT
-                metrics.dropped_too_late += end is End.TOO_LATE
-                metrics.dropped_evicted += end is End.EVICTED
-                metrics.dropped_failed += end is End.FAILED
-                metrics.dropped_refused += end in (End.REFUSED, End.MISSING_PARENT)
-                metrics.dropped_orphans += end is End.ORPHAN
-                metrics.dropped_queue_full += end is End.QUEUE_FULL
-            self._engine.settle_checkpoint(settlement.what, durable=end.durable)
-        # The first settlement is the cause; any others are its duplicates and descendants.
-        if settlements and settlements[0].end in _BACKFILL_AFTER:
-            for settlement in settlements:
-                self._backfill(settlement.what)
-        self._wake()
+                retry.reset()
 
-    def _backfill(self, failed: CheckpointRange) -> None:
-        for what in self._engine.backfill(failed):
-            self.metrics.backfilled += 1
-            self.offer(what)
+    async def _publish(self, batch: Sequence[Checkpoint]) -> None:
+        records = [checkpoint.record for checkpoint in batch if checkpoint.record is not None]
+        on_ssd = [key for checkpoint in batch for key in checkpoint.on_ssd]
+        # The call can record SSD replicas too, but only for all of its objects or none.
+        all_on_ssd = len(on_ssd) == sum(len(record.receipts) for record in records)
+        try:
+            await self._catalog.publish(
+                batch[0].range.fingerprint, records, self._cache.volume_id if all_on_ssd else ""
+            )
+        except CatalogRefusedError as error:
+            await self._handle_refusal(batch, error)
+            return
+        if not all_on_ssd:
+            for key in on_ssd:
+                self._cache.report_replica(key, pb.REPLICA_STATE_READY)
+        for checkpoint in batch:
+            self._settle(checkpoint, Outcome.PUBLISHED)
+
+    async def _handle_refusal(self, batch: Sequence[Checkpoint], error: CatalogRefusedError) -> None:
+        if len(batch) == 1:
+            log.warning(
+                "the catalog refused a checkpoint", chunk=batch[0].range.hash, reason=error.reason, error=str(error)
+            )
+            self._settle(batch[0], Outcome.MISSING_PARENT if error.reason == "MISSING_PARENT" else Outcome.REFUSED)
+            return
+        # One bad chunk fails the whole call, so publish them separately to save the others.
+        for checkpoint in batch:
+            if not checkpoint.settled:
+                await self._publish([checkpoint])
+
+    # --- Settling: a checkpoint ends as durable or dropped ---
+
+    async def _expiry_loop(self) -> None:
+        while True:
+            await asyncio.sleep(_EXPIRY_INTERVAL_S)
+            self.expire(time.monotonic())
+
+    def expire(self, now: float) -> None:
+        """Drop the checkpoints that were evicted, or that have timed out by `now` on the monotonic clock."""
+        self._drop_evicted()
+        for checkpoint in self._queue.overdue(now - self._settings.timeout_s):
+            self._settle(checkpoint, Outcome.TIMED_OUT)
 
     def _drop_evicted(self) -> None:
-        # Children first, so that each range is counted as evicted rather than as an orphan.
-        ended = [one for what in reversed(self._engine.take_evicted()) for one in self._ledger.evicted(what)]
-        # Applied together: a backfill must not join an entry that is about to be dropped.
-        if ended:
-            self._apply(ended)
+        settlements: list[Settlement] = []
+        # Children go first, so that each chunk is counted as evicted rather than as an orphan.
+        for token_range in reversed(self._engine.take_evicted()):
+            settlements += self._queue.drop_evicted(token_range)
+        # They are applied together, because a backfill must not join a checkpoint that is about to be dropped.
+        if settlements:
+            self._apply(settlements)
 
-    def _failed(self, entry: Entry, error: Exception) -> None:
-        log.error("checkpoint failed", chunk=entry.what.hash, stage=entry.stage.value, exc_info=error)
-        self._apply(self._ledger.settle(entry, End.FAILED))
+    def _fail(self, checkpoint: Checkpoint, error: Exception) -> None:
+        log.error("checkpoint failed", chunk=checkpoint.range.hash, stage=checkpoint.stage.value, exc_info=error)
+        self._settle(checkpoint, Outcome.FAILED)
 
-    def _refused(self, entry: Entry, error: RefusedError) -> None:
-        log.warning("the catalog refused a checkpoint", chunk=entry.what.hash, reason=error.reason, error=str(error))
-        self._apply(self._ledger.settle(entry, End.MISSING_PARENT if error.reason == "MISSING_PARENT" else End.REFUSED))
+    def _settle(self, checkpoint: Checkpoint, outcome: Outcome) -> None:
+        self._apply(self._queue.settle(checkpoint, outcome))
 
-    def _remember(self, settlement: Settlement) -> None:
-        """What a drain should offer again: bounded, the oldest chains first out."""
-        what = settlement.what
-        if self._lost_in_drain is not None:
-            if settlement.end.durable:
-                self._lost_in_drain.discard(what.hash)
+    def _apply(self, settlements: Sequence[Settlement]) -> None:
+        """Act on the result of a queue operation, and wake the loops."""
+        for settlement in settlements:
+            self._tracer.finish(settlement)
+            self._count(settlement.outcome)
+            self._track_for_drain(settlement)
+            self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
+        # The first settlement is the cause; any others are its duplicates and descendants.
+        if settlements and settlements[0].outcome in _BACKFILL_AFTER:
+            for settlement in settlements:
+                for token_range in self._engine.backfill(settlement.range):
+                    self._counts.backfilled += 1
+                    self.offer(token_range)
+        self._counts.pending = len(self._queue)
+        self._changed.set()
+
+    def _count(self, outcome: Outcome) -> None:
+        counts = self._counts
+        counts.durable += outcome.durable
+        counts.already_durable += outcome is Outcome.ALREADY_DURABLE
+        counts.dropped += not outcome.durable
+        counts.dropped_not_resident += outcome is Outcome.NOT_RESIDENT
+        counts.dropped_timeout += outcome is Outcome.TIMED_OUT
+        counts.dropped_evicted += outcome is Outcome.EVICTED
+        counts.dropped_failed += outcome is Outcome.FAILED
+        counts.dropped_refused += outcome in (Outcome.REFUSED, Outcome.MISSING_PARENT)
+        counts.dropped_orphans += outcome is Outcome.ORPHAN
+        counts.dropped_queue_full += outcome is Outcome.QUEUE_FULL
+
+    def _track_for_drain(self, settlement: Settlement) -> None:
+        chunk_hash, outcome = settlement.range.hash, settlement.outcome
+        if outcome.durable:
+            self._drain_retries.pop(chunk_hash, None)
+        elif outcome in _RETRY_ON_DRAIN:
+            self._drain_retries[chunk_hash] = settlement.range
+            if len(self._drain_retries) > _MAX_DRAIN_RETRIES:
+                self._drain_retries.popitem(last=False)
+        if self._dropped_during_drain is not None:
+            if outcome.durable:
+                self._dropped_during_drain.discard(chunk_hash)
             else:
-                self._lost_in_drain.add(what.hash)
-        if settlement.end in _GIVEN_UP:
-            self._given_up[what.hash] = what
-            if len(self._given_up) > _GIVEN_UP_LIMIT:
-                self._given_up.popitem(last=False)
-        elif settlement.end.durable:
-            self._given_up.pop(what.hash, None)
+                self._dropped_during_drain.add(chunk_hash)
 
-    def _wake(self) -> None:
-        self.metrics.pending = len(self._ledger)
-        self.metrics.staged_bytes = self._staged
-        if len(self._ledger):
-            self._idle.clear()
-        else:
-            self._idle.set()
-        for wake in self._wakes:
-            wake.set()
+    async def _wait_for_change(self) -> None:
+        """Sleep until the queue or the staging memory changes. Do not await between checking them and this call."""
+        self._changed.clear()
+        await self._changed.wait()
 
-    async def _expire(self) -> None:
-        while True:
-            await asyncio.sleep(_TICK_S)
-            self._drop_evicted()
-            for entry in self._ledger.late(self._clock() - self._settings.patience_s):
-                self._apply(self._ledger.settle(entry, End.TOO_LATE))
-
-    # -------------------------------------------------------------------------------------------------------------- ask
-
-    async def _ask(self) -> None:
-        pause = _Pause()
-        while True:
-            run = self._ledger.to_ask(self._settings.batch)
-            if not run:
-                await _woken(self._wakes[0])
-                continue
-            try:
-                standing = await self._facts.standing([entry.what for entry in run])
-            except CatalogAwayError as error:
-                self.metrics.catalog_failed += 1
-                self._ledger.back(run)
-                await pause.wait(error.retry_after_s)
-                continue
-            except RefusedError:
-                # It cannot say; then what is offered is uploaded, and publishing finds out.
-                self.metrics.unasked += len(run)
-                standing = {}
-            except asyncio.CancelledError:
-                self._ledger.back(run)
-                raise
-            pause.reset()
-            for entry in run:
-                settlements = self._ledger.asked(entry, standing.get(entry.what.hash, ()), self._groups)
-                if settlements and self._mover.keeps:
-                    self._copies.append(entry.what)
-                self._apply(settlements)
-            self._wake()
-
-    # ---------------------------------------------------------------------------------------------------------- capture
-
-    async def _capture(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            self._drop_evicted()
-            entry = self._ledger.next_wanted()
-            if entry is None:
-                if self._copies and not len(self._ledger):
-                    await self._copy_only(self._copies.popleft())
-                else:
-                    await _woken(self._wakes[1])
-                continue
-            need = self._capturer.size(entry.what, entry.standing)
-            if self._staged + need > self._settings.staging_bytes:
-                self.metrics.deferred += self._ledger.skip(entry)
-                await _woken(self._wakes[1])
-                continue
-            entry.stage = Stage.CAPTURING
-            self._staged += need
-            work = loop.run_in_executor(self._captures, self._capturer.capture, entry.what, entry.standing)
-            try:
-                captured = await _finished(work)
-            except Exception as error:
-                # For example, the device ran out of memory during the copy. Other ranges may still succeed.
-                self._staged -= need
-                self._failed(entry, error)
-                continue
-            except BaseException:
-                self._staged -= need
-                raise
-            self._captured(entry, captured, need)
-
-    def _captured(self, entry: Entry, captured: Captured | None, need: int) -> None:
-        # The entry is already settled if an ancestor failed during the copy.
-        if isinstance(captured, Captured) and captured.objects and not entry.settled:
-            self.metrics.captured_bytes += captured.bytes
-            self._staged += captured.bytes - need
-            entry.stage = Stage.MOVING
-            task = spawn(self._move(entry, captured), name=f"checkpoint {entry.what.hash[:12]}")
-            self._movers.add(task)
-            task.add_done_callback(self._movers.discard)
-            self._wake()
-            return
-        self._staged -= need
-        # Nothing to add to a fact that stands is as good as having added it.
-        end = End.NOT_RESIDENT if captured is None or not entry.standing else End.KNOWN
-        self._apply(self._ledger.settle(entry, end))
-
-    async def _copy_only(self, what: CheckpointRange) -> None:
-        """The fact stands, by somebody else: a copy in our directory spares the next restore the object store."""
-        need = self._capturer.size(what)
-        if self._staged + need > self._settings.staging_bytes:
-            return
-        loop = asyncio.get_running_loop()
-        self._staged += need
-        try:
-            captured = await _finished(loop.run_in_executor(self._captures, self._capturer.capture, what, ()))
-            if isinstance(captured, Captured):
-                for key in await _finished(loop.run_in_executor(self._uploads, self._mover.keep, captured)):
-                    self._kept(key)
-        except Exception as error:
-            self.metrics.local_failed += 1
-            log.error("local copy of a durable chunk failed", chunk=what.hash, exc_info=error)
-        finally:
-            self._staged -= need
-            self._wake()
-
-    # ------------------------------------------------------------------------------------------------------------- move
-
-    async def _move(self, entry: Entry, captured: Captured) -> None:
-        loop, pause = asyncio.get_running_loop(), _Pause()
-        self._spans.captured(entry.what, captured.bytes)
-        try:
-            local = await _finished(loop.run_in_executor(self._uploads, self._mover.keep, captured))
-            if self._node:
-                self.metrics.local_failed += len(captured.objects) - len(local)
-            while not entry.settled:
-                try:
-                    receipts = await _finished(loop.run_in_executor(self._uploads, self._mover.upload, captured))
-                except TierError:
-                    self.metrics.put_failed += 1
-                    await pause.wait(None)
-                    continue
-                if not entry.settled:
-                    entry.stage = Stage.MOVED
-                    small = Captured(captured.what, captured.tokens_sha256, ())
-                    self._moved[entry.what.hash] = Moved(small, receipts, local)
-                return
-        except Exception as error:
-            self._failed(entry, error)
-        finally:
-            self._staged -= captured.bytes
-            self._wake()
-
-    # ---------------------------------------------------------------------------------------------------------- publish
-
-    async def _publish(self) -> None:
-        pause = _Pause()
-        while True:
-            batch = self._ledger.to_publish(self._settings.batch)
-            if not batch:
-                await _woken(self._wakes[2])
-                continue
-            try:
-                await self._publish_all(batch)
-            except CatalogAwayError as error:
-                self.metrics.catalog_failed += 1
-                self._ledger.back(batch)
-                await pause.wait(error.retry_after_s)
-            except asyncio.CancelledError:
-                self._ledger.back(batch)
-                raise
-            else:
-                pause.reset()
-
-    async def _publish_all(self, batch: Sequence[Entry]) -> None:
-        try:
-            await self._publish_some(batch)
-            return
-        except RefusedError as error:
-            if len(batch) == 1:
-                self._refused(batch[0], error)
-                return
-        # One of them is at fault; those before it need not suffer for it.
-        for entry in batch:
-            if entry.settled:
-                continue
-            try:
-                await self._publish_some([entry])
-            except RefusedError as error:
-                self._refused(entry, error)
-
-    async def _publish_some(self, batch: Sequence[Entry]) -> None:
-        moved = [self._moved[entry.what.hash] for entry in batch if not entry.settled]
-        if not moved:
-            return
-        whole = all(len(found.local) == len(found.receipts) for found in moved)
-        await self._facts.publish(moved, self._node if whole else "")
-        for found in () if whole else moved:
-            for key in found.local:
-                self._kept(key)
-        for entry in batch:
-            self._apply(self._ledger.settle(entry, End.PUBLISHED))
-
-
-class _Pause:
-    """Backoff with jitter between attempts of one step."""
-
-    def __init__(self) -> None:
-        self._next = _FIRST_PAUSE_S
-
-    def reset(self) -> None:
-        self._next = _FIRST_PAUSE_S
-
-    async def wait(self, advised: float | None) -> None:
-        spread = random.uniform(0.5, 1.0)  # noqa: S311
-        await asyncio.sleep(min(_LONGEST_PAUSE_S, max(self._next * spread, advised or 0.0)))
-        self._next = min(_LONGEST_PAUSE_S, self._next * 2)
-
-
-async def _woken(event: asyncio.Event) -> None:
-    await event.wait()
-    event.clear()
-
-
-async def _finished(work: asyncio.Future[T]) -> T:
-    """The thread's result. Cancelled, it still waits for the thread: what the thread uses must stay."""
-    try:
-        return await asyncio.shield(work)
-    except asyncio.CancelledError:
-        while not work.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([work])
-        raise
+    async def _wait_until_empty(self) -> None:
+        while self._queue:
+            await self._wait_for_change()

@@ -1,5 +1,11 @@
-"""Restore: from chunk facts to filled pages, without touching event loop or device loop.
+"""Loads stored KV cache into the engine, so that a prompt's cached prefix need not be prefilled.
 
-needs (what a plan asks for) → provider (bytes in place, verified, from the cheapest source) → uploader (fragments into
-pages) → restorer (one plan, node by node). `local_chunks` serves peers, `measurements` tells what the tiers cost.
+Each module calls the next:
+
+- `manager` owns a request's restore, and plans again for a shorter prefix if a chunk is unavailable.
+- `restorer` runs one plan: it prefetches objects and loads the chunks in order.
+- `fetcher` shares fetches between restores and bounds their memory.
+- `hedged_read` gets one verified object from the first source that delivers it.
+
+`budget` decides when prefill has become the faster choice, and `costs` measures restores for the routers.
 """

@@ -1,69 +1,72 @@
-"""How long a restore may take before computing is the better way. Pure.
+"""Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-A restore that fails must not have cost much: whatever it ends with, waiting for it and then computing what it did not
-bring may exceed computing everything by at most a *loss*, the larger of a constant and a share of computing everything.
-What has landed and can be continued from pays for the time it took; so the time allowed is the loss plus what computing
-that part would have cost. A boundary inside the plan can be continued from where its windowed groups reach back far
-enough; in a chain that ends in windows that is only its end.
+The guarantee is that restoring, and then prefilling whatever was not restored, takes at most a fixed *slack* longer
+than prefilling everything. A restore therefore starts with the slack as its time limit. Each position that it reaches
+extends the limit by the prefill time saved, provided that prefill could resume from there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost
 from services.worker.kv_transfer.base import RestorePlan
+from services.worker.kv_transfer.settings import RestoreSettings
 
 
-def compute_ms(prefill: Sequence[PrefillCost], start: int, end: int) -> float:
-    """Computing positions [start, end), chunk by chunk at the cost of its context; 0 where nothing is measured."""
-    total = 0.0
-    at = start
-    while prefill and at < end:
-        step = min(end, (at // CHUNK_TOKENS + 1) * CHUNK_TOKENS)
-        cost = next((cost for cost in prefill if step <= cost.up_to_tokens), prefill[-1])
-        total += (step - at) * cost.ms_per_token
-        at = step
-    return total
+def prefill_ms_per_token(costs: Sequence[PrefillCost], context_tokens: int) -> float:
+    """Look up the prefill rate at a context length. `costs` must be sorted by length and not empty."""
+    return next((cost for cost in costs if context_tokens <= cost.up_to_tokens), costs[-1]).ms_per_token
 
 
-def usable_ends(plan: RestorePlan, layout: Layout) -> frozenset[int]:
-    """Ends of the plan's nodes from which a continuation can begin once everything before has landed."""
-    start = plan.nodes[0].node.chunk.start if plan.nodes else plan.boundary
-    loaded: dict[str, int] = {}
-    for node in plan.nodes:
-        for fill in node.ranges:
-            loaded[fill.group] = min(loaded.get(fill.group, fill.start), fill.start)
-    windows = [(group.window, loaded.get(group.name, plan.boundary)) for group in layout.groups if group.window]
-    return frozenset(
-        end
-        for end in (node.node.chunk.end for node in plan.nodes)
-        if all(first <= max(start, end - window) for window, first in windows)
-    )
+def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
+    """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
+    total_ms = 0.0
+    while costs and start < end:
+        chunk_end = min(end, (start // CHUNK_TOKENS + 1) * CHUNK_TOKENS)
+        total_ms += (chunk_end - start) * prefill_ms_per_token(costs, chunk_end)
+        start = chunk_end
+    return total_ms
 
 
-@dataclass(frozen=True, slots=True)
-class Budget:
-    """Of one plan. `whole_ms` 0: nothing is measured, nothing is limited."""
+def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
+    """Return the chunk ends from which prefill could resume if the plan stopped there.
 
-    prefill: tuple[PrefillCost, ...]
-    start: int
-    whole_ms: float
-    loss_ms: float
+    With full attention, that is every chunk end. Sliding-window layers are loaded only for the window before the plan's
+    end, so an earlier position usually lacks its own window.
+    """
+    first_loaded: dict[str, int] = {}
+    for chunk in plan.chunks:
+        for group_range in chunk.ranges:
+            first_loaded.setdefault(group_range.group, group_range.start)
 
-    @staticmethod
-    def of(plan: RestorePlan, prefill: Sequence[PrefillCost], loss_ms: float, loss_share: float) -> Budget:
-        start = plan.nodes[0].node.chunk.start if plan.nodes else plan.boundary
-        whole = compute_ms(prefill, start, plan.boundary)
-        return Budget(tuple(prefill), start, whole, max(loss_ms, loss_share * whole))
+    def has_all_windows(position: int) -> bool:
+        return all(
+            first_loaded.get(group.name, plan.boundary) <= max(plan.start, position - group.window)
+            for group in layout.groups
+            if group.window
+        )
 
-    def allowed_ms(self, usable: int) -> float | None:
-        """From the beginning until the restore must have got further than `usable`; None: as long as it takes."""
-        return self.loss_ms + compute_ms(self.prefill, self.start, usable) if self.whole_ms else None
+    return frozenset(filter(has_all_windows, (chunk.node.chunk.end for chunk in plan.chunks)))
 
-    def worth(self, expected_ms: float) -> bool:
-        """Whether restoring is expected to end within what computing would take, give or take the loss."""
-        return not self.whole_ms or expected_ms <= self.whole_ms + self.loss_ms
+
+class RestoreBudget:
+    """The time limits of one plan. There are none until the engine has measured its prefill speed."""
+
+    def __init__(self, plan: RestorePlan, prefill: Sequence[PrefillCost], settings: RestoreSettings) -> None:
+        self._prefill = tuple(prefill)
+        self._start = plan.start
+        self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
+        self._slack_ms = max(settings.slack_ms, settings.slack_fraction * self._full_prefill_ms)
+
+    def allows(self, restore_ms: float) -> bool:
+        """Return whether a restore with this predicted duration is worth starting."""
+        return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
+
+    def limit_ms(self, position: int) -> float | None:
+        """Return the total time allowed to a restore that has reached a resumable `position`, or None if unlimited."""
+        if not self._full_prefill_ms:
+            return None
+        return self._slack_ms + predict_prefill_ms(self._prefill, self._start, position)

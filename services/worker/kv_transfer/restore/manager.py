@@ -23,7 +23,7 @@ from libs.service import telemetry
 from libs.service.logs import get_logger
 from libs.supervision import spawn
 from services.worker.engines.base import KVConnector, Reservation
-from services.worker.kv_transfer.base import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
+from services.worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
 
 log = get_logger(__name__)
 
@@ -40,7 +40,7 @@ class _Restore:
     tier_by_chunk_end: dict[int, Tier] = field(default_factory=dict)
     bytes_by_tier: Counter[Tier] = field(default_factory=Counter)
 
-    def record(self, chunk: LandedNode) -> None:
+    def record(self, chunk: LoadedChunk) -> None:
         self.tier_by_chunk_end.setdefault(chunk.end, chunk.tier)
         self.bytes_by_tier[chunk.tier] += chunk.bytes
 

@@ -1,88 +1,70 @@
-"""Runs restore plans: fetch ahead, upload in order, land node by node.
+"""Runs one restore plan: fetches stored KV cache chunks and loads them into the engine in prompt order.
 
-Per plan, a feeder asks the provider for the objects in chain order, as far ahead as the byte budget allows, while the
-plan's loop uploads what has come. A node lands when all its objects are on the device. Everything that goes wrong with
-storage ends the plan at the boundary reached. A cancelled or closed restore still waits for its upload: nothing may
-write to a page once `restore` has returned.
-
-A plan that takes so long that computing would have been the better way (`budget`) ends like one whose sources failed.
+Fetching runs as far ahead as the memory limit allows, so it overlaps with the copies to the device. The plan ends at
+the last loaded chunk if an object cannot be fetched, the caller stops it, or prefill has become the faster choice.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from types import TracebackType
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from typing import Self
 
-from libs.chunks.tiers.base import TierKind
 from libs.continuation.errors import IdentityError
 from libs.continuation.layout import Layout
-from libs.controller.protocol import PrefillCost, Tier
+from libs.continuation.object_format import ObjectMetadata
+from libs.controller.catalog_facts import ReplicaState
+from libs.controller.protocol import Tier
 from libs.service import telemetry
-from services.worker.engines.base import (
-    KVConnector,
-)
-from services.worker.kv_transfer.base import LandedNode, RestoreEnd, RestoreOutcome, RestorePlan
-from services.worker.kv_transfer.restore.budget import Budget, usable_ends
-from services.worker.kv_transfer.restore.needs import ObjectNeed, needs_of
-from services.worker.kv_transfer.restore.provider import ContentProvider, Ticket
-from services.worker.kv_transfer.restore.settings import RestoreCounts, RestoreSettings
-from services.worker.kv_transfer.restore.sources import Localized, NotLocalized
-from services.worker.kv_transfer.restore.whole import WholeRestores
-
-TIERS = {
-    TierKind.RAM: Tier.RAM,
-    TierKind.SSD: Tier.SSD,
-    TierKind.PEER: Tier.PEER,
-    TierKind.OBJECT: Tier.OBJECT,
-}
+from services.worker.engines.base import ChunkLoad, KVConnector
+from services.worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
+from services.worker.kv_transfer.catalog.usage import UsageReporter
+from services.worker.kv_transfer.metrics import RestoreCounts
+from services.worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
+from services.worker.kv_transfer.restore.costs import RestoreCosts
+from services.worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
+from services.worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure
+from services.worker.kv_transfer.settings import RestoreSettings
+from services.worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 
 class ChunkRestorer:
-    """Implements `Restorer`. `used`: told the fingerprint and hash of each chunk that landed; `whole`: what restores
-    took.
-    """
+    """The `Restorer` for real tiers. It runs any number of plans concurrently."""
 
     def __init__(
         self,
-        layout: Layout,
-        provider: ContentProvider,
         engine: KVConnector,
+        layout: Layout,
+        tiers: TierSet,
+        costs: RestoreCosts,
+        usage: UsageReporter,
         settings: RestoreSettings,
         counts: RestoreCounts,
-        prefill: Callable[[], Sequence[PrefillCost]],
-        used: Callable[[str, str], None],
-        whole: WholeRestores,
     ) -> None:
-        self._whole = whole
-        self._layout, self._provider, self._engine, self._counts = layout, provider, engine, counts
-        self._settings, self._prefill, self._used = settings, prefill, used
+        self._engine = engine
+        self._layout = layout
+        self._costs = costs
+        self._usage = usage
+        self._settings = settings
+        self._counts = counts
+        self._fetcher = ObjectFetcher(tiers, settings, counts)
         self._closing = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
 
     async def restore(
-        self, plan: RestorePlan, landed: Callable[[LandedNode], None], stop: asyncio.Event
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
-        """See `Restorer.restore`."""
-        start = plan.nodes[0].node.chunk.start if plan.nodes else plan.boundary
+        """Run a plan and return how far it got. `base.Restorer` states the guarantees."""
         self._counts.active += 1
         self._idle.clear()
-        # Below the caller's span: a restore that ends early is tried again for a shorter boundary.
-        span = telemetry.begin("worker.restore.attempt", {"segue.nodes": len(plan.nodes)})
-        error: BaseException | None = None
         try:
-            outcome = await self._run(plan, start, landed, stop)
-            span.set_attributes({"segue.restore.end": outcome.end.value, "segue.boundary": outcome.boundary})
-        except BaseException as caught:
-            error = caught
-            raise
+            with telemetry.span("worker.restore.attempt", {"segue.chunks": len(plan.chunks)}) as span:
+                outcome = await self._run(plan, on_loaded, stop)
+                span.set_attributes({"segue.restore.end": outcome.end.value, "segue.boundary": outcome.boundary})
         finally:
-            telemetry.finish(span, error)
             self._counts.active -= 1
             if not self._counts.active:
                 self._idle.set()
@@ -92,177 +74,163 @@ class ChunkRestorer:
             self._counts.partial += 1
         return outcome
 
-    async def _run(
-        self, plan: RestorePlan, boundary: int, landed: Callable[[LandedNode], None], stop: asyncio.Event
-    ) -> RestoreOutcome:
-        began, brought = time.monotonic(), Counter[Tier]()
-        budget = Budget.of(plan, self._prefill(), self._settings.loss_ms, self._settings.loss_share)
-        late = _Late(budget, plan, usable_ends(plan, self._layout))
-        async with _Ahead(self._provider, plan, self._layout, (stop, self._closing, late.event)) as ahead:
-            with late:
-                if budget.whole_ms and not budget.worth(plan.spent_ms + ahead.expected_ms()):
-                    self._counts.skipped += 1
-                    return RestoreOutcome(RestoreEnd.UNAVAILABLE, boundary, "computing is expected to be quicker")
-                for index, node in enumerate(plan.nodes):
-                    if stop.is_set() or self._closing.is_set():
-                        return RestoreOutcome(RestoreEnd.STOPPED, boundary)
-                    objects = await ahead.node(index)
-                    if isinstance(objects, NotLocalized):
-                        if objects.end is RestoreEnd.STOPPED and late.event.is_set() and not stop.is_set():
-                            self._counts.too_slow += 1
-                            return RestoreOutcome(RestoreEnd.UNAVAILABLE, boundary, "computing is quicker by now")
-                        return RestoreOutcome(objects.end, boundary, objects.detail)
-                    await self._engine.load(plan.assignment, node, [found.opened.view for found in objects])
-                    boundary = node.node.chunk.end
-                    found = self._landed(plan, boundary, objects)
-                    brought[found.tier] += found.bytes
-                    landed(found)
-                    late.landed(boundary)
-                    self._used(plan.fingerprint, node.node.chunk.hash)
-                    ahead.done(index)
-        self._whole.observe(brought, (time.monotonic() - began) * 1e3)
-        return RestoreOutcome(RestoreEnd.DONE, boundary)
-
-    def _landed(self, plan: RestorePlan, end: int, objects: Sequence[Localized]) -> LandedNode:
-        size = 0
-        for found in objects:
-            moved = found.opened.view.data.nbytes
-            size += moved
-            match found.kind:
-                case TierKind.RAM:
-                    self._counts.bytes_ram += moved
-                case TierKind.SSD:
-                    self._counts.bytes_ssd += moved
-                case TierKind.PEER:
-                    self._counts.bytes_peer += moved
-                case TierKind.OBJECT:
-                    self._counts.bytes_object += moved
-        self._counts.nodes += 1
-        # A node of objects from several tiers was as slow as the slowest.
-        tier = max((TIERS[found.kind] for found in objects), default=Tier.UNSPECIFIED)
-        return LandedNode(plan.assignment, end, tier, size)
-
     async def aclose(self) -> None:
-        """See `Restorer.aclose`."""
+        """Stop all plans after their current chunk. Nothing writes to the engine afterwards."""
         self._closing.set()
         await self._idle.wait()
-        await self._provider.aclose()
+        await self._fetcher.aclose()
+
+    async def _run(
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
+    ) -> RestoreOutcome:
+        started = time.monotonic()
+        requests, invalid_entry = _plan_requests(plan, self._layout)
+        budget = RestoreBudget(plan, self._costs.prefill(), self._settings)
+        predicted_ms = self._fetcher.predict_ms(request for chunk_requests in requests for request in chunk_requests)
+        if not budget.allows(plan.spent_ms + predicted_ms):
+            self._counts.skipped += 1
+            return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, "prefill is predicted to be faster")
+
+        position = plan.start
+        resumable = resumable_positions(plan, self._layout)
+        limit_ms = budget.limit_ms(position)
+        bytes_by_tier: Counter[Tier] = Counter()
+        async with _Prefetcher(self._fetcher, requests, (stop, self._closing)) as prefetcher:
+            for chunk in plan.chunks[: len(requests)]:
+                elapsed_ms = plan.spent_ms + (time.monotonic() - started) * 1e3
+                try:
+                    objects = await prefetcher.wait_for_chunk(
+                        None if limit_ms is None else (limit_ms - elapsed_ms) / 1e3
+                    )
+                except TimeoutError:
+                    self._counts.too_slow += 1
+                    return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, "the restore fell behind prefill")
+                if isinstance(objects, FetchFailure):
+                    return RestoreOutcome(objects.reason, position, objects.detail)
+                loaded = await self._load(plan, chunk, objects)
+                prefetcher.release_chunk()
+                on_loaded(loaded)
+                bytes_by_tier[loaded.tier] += loaded.bytes
+                position = loaded.end
+                if position in resumable:
+                    limit_ms = budget.limit_ms(position)
+        if invalid_entry is not None:
+            return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
+        self._costs.observe(bytes_by_tier, (time.monotonic() - started) * 1e3)
+        return RestoreOutcome(RestoreEnd.DONE, position)
+
+    async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> LoadedChunk:
+        """Copy a fetched chunk to the device and account for it."""
+        views = [fetched.verified.view for fetched in objects]
+        await self._engine.load(plan.assignment, chunk, views)
+        self._usage.record(plan.fingerprint, chunk.node.chunk.hash)
+        self._counts.chunks += 1
+        for fetched in objects:
+            self._counts.add_restored_bytes(fetched.kind, fetched.verified.view.data.nbytes)
+        slowest = max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
+        return LoadedChunk(chunk.node.chunk.end, slowest, sum(view.data.nbytes for view in views))
 
 
-class _Late:
-    """Sets `event` when the plan has taken longer than its budget allows."""
-
-    def __init__(self, budget: Budget, plan: RestorePlan, usable: frozenset[int]) -> None:
-        self._budget, self._usable = budget, usable
-        self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time() - plan.spent_ms / 1e3
-        self._timer: asyncio.TimerHandle | None = None
-        self.event = asyncio.Event()
-
-    def __enter__(self) -> None:
-        self.landed(self._budget.start, usable=True)
-
-    def landed(self, end: int, *, usable: bool = False) -> None:
-        """A node has landed that ends there: if it can be continued from, it has paid for its time."""
-        if not usable and end not in self._usable:
-            return
-        allowed = self._budget.allowed_ms(end)
-        if self._timer is not None:
-            self._timer.cancel()
-        if allowed is not None:
-            self._timer = self._loop.call_at(self._began + allowed / 1e3, self.event.set)
-
-    def __exit__(self, *_: object) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+def _plan_requests(plan: RestorePlan, layout: Layout) -> tuple[list[list[ObjectRequest]], IdentityError | None]:
+    """List the objects of each chunk, up to the first malformed catalog entry, whose error is returned too."""
+    requests: list[list[ObjectRequest]] = []
+    for chunk in plan.chunks:
+        try:
+            requests.append([_object_request(plan, chunk, layout, part.group) for part in chunk.ranges])
+        except IdentityError as error:
+            return requests, error
+    return requests, None
 
 
-class _Ahead:
-    """The objects of one plan, asked for in order and ahead of their use; leaving it releases every one."""
+def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: str) -> ObjectRequest:
+    chunk = load.node.chunk
+    return ObjectRequest(
+        ObjectMetadata(plan.fingerprint, chunk.parent, chunk.hash, plan.owner, group, chunk.start, chunk.end),
+        layout.group(group),
+        load.tokens,
+        s3_content_id=next((receipt.content_id for receipt in chunk.receipts if receipt.group == group), ""),
+        replicas=tuple(
+            replica for replica in load.node.replicas if replica.group == group and replica.state is ReplicaState.READY
+        ),
+    )
+
+
+class _Prefetcher:
+    """Fetches a plan's chunks ahead of their use. Leaving the context releases everything that it still holds.
+
+    Args:
+        fetcher: The worker's shared fetcher.
+        requests: The objects of each chunk, in prompt order.
+        stops: Events that end the restore.
+    """
 
     def __init__(
-        self, provider: ContentProvider, plan: RestorePlan, layout: Layout, stops: Sequence[asyncio.Event]
+        self, fetcher: ObjectFetcher, requests: Sequence[Sequence[ObjectRequest]], stops: Sequence[asyncio.Event]
     ) -> None:
-        self._provider, self._plan, self._layout, self._stops = provider, plan, layout, stops
-        self.needs: list[tuple[ObjectNeed, ...]] = []
-        self._nothing = ""
-        self._tickets: list[list[Ticket]] = [[] for _ in plan.nodes]
-        self._admitted = [asyncio.Event() for _ in plan.nodes]
+        self._fetcher = fetcher
+        self._requests = requests
+        self._stops = stops
+        # The chunks that are acquired and not yet released. The first is the current chunk.
+        self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
+        self._acquired = asyncio.Semaphore(0)
 
     async def __aenter__(self) -> Self:
-        self._feeder = asyncio.create_task(self._feed(), name="restore feeder")
-        self._stopped = [asyncio.create_task(stop.wait(), name="restore stop") for stop in self._stops]
+        self._acquire_task = asyncio.create_task(self._acquire_all(), name="restore prefetch")
+        self._stop_tasks = [asyncio.create_task(stop.wait(), name="restore stop") for stop in self._stops]
         return self
 
-    async def _feed(self) -> None:
-        directory = self._provider.sources.tiers.directory
-        for index, node in enumerate(self._plan.nodes):
-            try:
-                needs = needs_of(self._plan, node, self._layout, directory)
-            except IdentityError as error:
-                self._nothing = f"a fact names nothing: {error}"
-                self._admitted[index].set()
-                return
-            self.needs.append(needs)
-            self._tickets[index] = await self._provider.admit(needs)
-            self._admitted[index].set()
-            await asyncio.sleep(0)  # a long chain must not hold up the event loop
-
-    def expected_ms(self) -> float:
-        """What bringing the plan's objects should take, as far as prices are known."""
-        directory = self._provider.sources.tiers.directory
-        with suppress(IdentityError):
-            needs = [need for node in self._plan.nodes for need in needs_of(self._plan, node, self._layout, directory)]
-            return self._provider.sources.expected_ms(needs)
-        return 0.0
-
-    async def node(self, index: int) -> Sequence[Localized] | NotLocalized:
-        """Every object of a node in place, or why not; a stop ends the wait."""
-        found: list[Localized] = []
-        if not await self._unless_stopped(self._admitted[index].wait()):
-            return NotLocalized(RestoreEnd.STOPPED, "")
-        if index >= len(self.needs):
-            return NotLocalized(RestoreEnd.GONE, self._nothing)
-        for ticket in self._tickets[index]:
-            result = await self._unless_stopped(ticket.localized())
-            if result is None:
-                return NotLocalized(RestoreEnd.STOPPED, "")
-            if isinstance(result, NotLocalized):
-                return result
-            assert isinstance(result, Localized)
-            found.append(result)
-        return found
-
-    async def _unless_stopped(self, work: Awaitable[object]) -> object | None:
-        task = asyncio.ensure_future(work)
-        waited = {task, *self._stopped} | (set() if self._feeder.done() else {self._feeder})
-        try:
-            while not task.done():
-                done, _ = await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
-                if not done.isdisjoint(self._stopped) and not task.done():
-                    return None
-                if self._feeder in done:
-                    waited.discard(self._feeder)
-                    self._feeder.result()
-            return task.result()
-        finally:
+    async def __aexit__(self, *exc_info: object) -> None:
+        tasks = [self._acquire_task, *self._stop_tasks]
+        for task in tasks:
             task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
-
-    def done(self, index: int) -> None:
-        """The node is on the device: its bytes may go."""
-        for ticket in self._tickets[index]:
-            ticket.release()
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        helpers = [self._feeder, *self._stopped]
-        for helper in helpers:
-            helper.cancel()
         try:
-            await asyncio.gather(*helpers, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         finally:
-            for index in range(len(self._tickets)):
-                self.done(index)
+            while self._held:
+                self.release_chunk()
+
+    async def wait_for_chunk(self, timeout_s: float | None) -> list[FetchedObject] | FetchFailure:
+        """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
+
+        Raises:
+            TimeoutError: If the objects do not arrive in time. Objects that are already there are always returned.
+        """
+        collect = asyncio.create_task(self._collect(), name="restore chunk")
+        try:
+            await asyncio.wait([collect, *self._stop_tasks], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            result = collect.result() if collect.done() else None
+        finally:
+            collect.cancel()
+        if any(stop.is_set() for stop in self._stops):
+            return FetchFailure(RestoreEnd.STOPPED)
+        if result is None:
+            raise TimeoutError
+        return result
+
+    def release_chunk(self) -> None:
+        """Free the current chunk's objects and move on to the next chunk."""
+        for _, fetch in self._held.popleft():
+            self._fetcher.release(fetch)
+
+    async def _acquire_all(self) -> None:
+        for requests in self._requests:
+            if any(stop.is_set() for stop in self._stops):
+                return
+            try:
+                fetches = await self._fetcher.acquire(requests)
+                self._held.append(list(zip(requests, fetches, strict=True)))
+            finally:
+                self._acquired.release()
+            await asyncio.sleep(0)  # A long prompt must not stall the event loop.
+
+    async def _collect(self) -> list[FetchedObject] | FetchFailure:
+        await self._acquired.acquire()
+        if not self._held:
+            await self._acquire_task  # It has failed, so this raises its error.
+        objects: list[FetchedObject] = []
+        for request, fetch in self._held[0]:
+            result = await fetch.result(request)
+            if isinstance(result, FetchFailure):
+                return result
+            objects.append(result)
+        return objects

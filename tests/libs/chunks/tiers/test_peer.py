@@ -129,7 +129,7 @@ def test_removal_during_a_send_does_not_corrupt_it(directory: SsdTier, medium: s
     )
 
     async def read() -> bytes:
-        pieces = served.chunks.open(request)
+        pieces = served.chunks.stream(request)
         data = [(await anext(pieces)).data]
         tier.remove(key, timeout_s=TIMEOUT_S)
         try:
@@ -154,7 +154,7 @@ def test_server_limits_concurrent_streams(directory: SsdTier, large) -> None:
         fingerprint=key.fingerprint, owner=key.owner, hash=key.hash, group=key.group, content_id=key.content_id
     )
     try:
-        pieces = served.chunks.open(request)
+        pieces = served.chunks.stream(request)
 
         async def first() -> int:
             return len((await anext(pieces)).data)
@@ -168,7 +168,7 @@ def test_server_limits_concurrent_streams(directory: SsdTier, large) -> None:
         open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release()
         counts = served.chunks.counts
         wait_until(lambda: counts.streams == 0)
-        assert (counts.refused, counts.cut, counts.served) == (1, 1, 1) and served.client.counts.busy == 1
+        assert (counts.refused, counts.aborted, counts.served) == (1, 1, 1) and served.client.counts.busy == 1
     finally:
         served.close()
 

@@ -15,8 +15,8 @@ from libs.controller.protocol import (
 )
 from services.worker.engines.base import Engine
 from services.worker.kv_transfer.base import (
-    InMemory,
-    MemoryChanges,
+    RamChanges,
+    RamChunk,
 )
 from services.worker.kv_transfer.null import NullStorage
 from tests.services.worker.harness import (
@@ -121,7 +121,7 @@ async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> No
 
     def make_storage(engine: Engine) -> NullStorage:
         storage = NullStorage(engine)
-        storage.memory.listen = listeners.append
+        storage.ram_journal.listen = listeners.append
         return storage
 
     async with running(make_storage, heartbeat_s=60) as worker, connect(worker, "router-a") as router:
@@ -135,14 +135,14 @@ async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> No
 
 
 async def test_the_ram_tier_is_reported_as_changes_and_can_force_a_snapshot() -> None:
-    all_groups, one_group = InMemory(256, "model", ()), InMemory(512, "model", ("full",))
+    all_groups, one_group = RamChunk(256, "model", ()), RamChunk(512, "model", ("full",))
     changes = [
-        MemoryChanges(3, {"aa": all_groups}, (), snapshot=True),
-        MemoryChanges(5, {"bb": one_group}, ("aa",), snapshot=False),
-        MemoryChanges(9, {"bb": all_groups}, (), snapshot=True),
+        RamChanges(3, {"aa": all_groups}, (), snapshot=True),
+        RamChanges(5, {"bb": one_group}, ("aa",), snapshot=False),
+        RamChanges(9, {"bb": all_groups}, (), snapshot=True),
     ]
     async with running() as worker:
-        worker.storage.memory.since = journal = Mock(side_effect=changes)
+        worker.storage.ram_journal.since = journal = Mock(side_effect=changes)
         first, cursor = worker.observer.heartbeat(1, None)
         second, cursor = worker.observer.heartbeat(2, cursor)
         third, cursor = worker.observer.heartbeat(3, cursor)

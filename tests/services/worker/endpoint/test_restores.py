@@ -35,7 +35,7 @@ async def test_a_complete_restore_is_reported_by_tier() -> None:
         assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (1_488, 1_488, 12)
         assert usage.restored_by_tier == (TierTokens(Tier.SSD, 1_488, 6_000),)
         await worker.wait_idle()
-    ranges = [part for chunk in restorer.plans[0].nodes for part in chunk.ranges]
+    ranges = [part for chunk in restorer.plans[0].chunks for part in chunk.ranges]
     # The sliding-window group loads only the chunks that overlap its window, [976, 1488).
     for group, start in zip(LAYOUT.groups, (0, 768), strict=True):
         loaded = [position for part in ranges if part.group == group.name for position in range(part.start, part.end)]
@@ -48,7 +48,7 @@ async def test_a_partial_restore_loads_the_window_of_the_shorter_prefix() -> Non
         usage = (await (await offer_restore(worker, router)).finish()).usage
         assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (768, 768, 732)
         await worker.wait_idle()
-    retried = restorer.plans[1].nodes
+    retried = restorer.plans[1].chunks
     assert [chunk.node.chunk.end for chunk in retried] == [256, 512, 768]
     assert {part.group for chunk in retried for part in chunk.ranges} == {LAYOUT.groups[1].name}
 
@@ -70,7 +70,7 @@ async def test_a_restore_that_starts_mid_prompt_needs_the_prefix_on_the_device()
         assert (await offer_restore(worker, router, start=512)).reply.reason is DeclineReason.PREFIX_GONE
         await router.generate(PROMPT[:700])
         usage = (await (await offer_restore(worker, router, start=512)).finish()).usage
-        assert restorer.plans[0].nodes[0].node.chunk.start == 512
+        assert restorer.plans[0].chunks[0].node.chunk.start == 512
         assert (usage.cached_tokens, usage.restored_tokens) == (1_488, 976)
         await worker.wait_idle()
 
