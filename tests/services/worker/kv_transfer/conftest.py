@@ -1,55 +1,82 @@
+"""Fixtures that run worker storage against a real catalog and S3 server."""
+
 from __future__ import annotations
 
-import os
-
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-
 import secrets
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
 
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.controller.catalog_facts import Node
 from libs.s3.client import S3Config
-from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
-from tests.services.worker.kv_transfer.rig import Model
-
-if TYPE_CHECKING:
-    from cli.embedded.etcd import EtcdServer
-    from cli.embedded.minio import MinioServer
+from tests.services.catalog.support.server import catalog_settings, running_catalog
+from tests.services.worker.kv_transfer.support.fake_engine import Model
+from tests.services.worker.kv_transfer.support.faults import RawBucket
+from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, StorageWorker, open_worker
+from tests.support.fault_proxy import FaultProxy
 
 
 @pytest.fixture
-def bucket(s3_server: MinioServer) -> S3Config:
+def s3(s3_server) -> S3Config:
     return S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture
-async def catalog(etcd_server: EtcdServer, s3_server: MinioServer) -> AsyncIterator[RunningCatalog]:
-    async with running_catalog(
-        catalog_settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")
-    ) as rig:
-        yield rig
+def bucket(s3) -> RawBucket:
+    return RawBucket(s3)
 
 
 @pytest.fixture
-async def model(catalog: RunningCatalog) -> Model:
-    """A registered model."""
-    made = Model()
-    await register(catalog, made)
-    return made
+async def catalog(etcd_server, s3_server):
+    """An empty catalog that runs on the test's event loop."""
+    settings = catalog_settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")
+    async with running_catalog(settings) as running:
+        yield running
 
 
-async def register(
-    catalog: RunningCatalog, model: Model, node: str = "", worker: str = "w", address: str = "127.0.0.1:1"
-) -> None:
-    """`node`: a chunk directory that counts as claimed."""
-    await catalog.stub.Register(
-        pb.RegisterRequest(
-            endpoint=pb.Endpoint(worker=worker, address=address, family="ipv4", volume_id=node),
-            models=[model.proto()],
-            names=["m"],
-        ),
-        timeout=5,
-    )
+@pytest.fixture
+async def model(catalog) -> Model:
+    """A model that is registered in the catalog."""
+    model = Model()
+    endpoint = pb.Endpoint(worker="registrar", address="127.0.0.1:1", family="ipv4")
+    await catalog.stub.Register(model.registration(endpoint), timeout=TIMEOUT_S)
+    return model
+
+
+@pytest.fixture
+async def start_worker(catalog, model, s3, tmp_path):
+    """Start workers, with the options of `open_worker`. Reusing a closed worker's name restarts it on the same SSD."""
+    async with AsyncExitStack() as stack:
+
+        async def start(name: str = "worker", s3_proxy: FaultProxy | None = None, **options) -> StorageWorker:
+            config = replace(s3, endpoint=s3_proxy.address) if s3_proxy else s3
+            defaults = {"model": model, "folder": tmp_path / name, "s3": config, "catalog": catalog.target}
+            return await stack.enter_async_context(aclosing(await open_worker(**defaults | options)))
+
+        yield start
+
+
+@pytest.fixture
+async def proxy_to(start_worker):
+    """Put a `FaultProxy` in front of HOST:PORT. Proxies close before workers do, which ends any stalled calls."""
+    async with AsyncExitStack() as stack:
+
+        async def start(address: str) -> FaultProxy:
+            host, _, port = address.rpartition(":")
+            return await stack.enter_async_context(FaultProxy(host, int(port)))
+
+        yield start
+
+
+@pytest.fixture
+async def s3_proxy(proxy_to, s3) -> FaultProxy:
+    return await proxy_to(s3.endpoint)
+
+
+@pytest.fixture
+async def stored(start_worker) -> list[Node]:
+    """The catalog entries of `PROMPT`, which a worker named "origin" saved to S3 before it stopped."""
+    async with aclosing(await start_worker("origin", ssd_bytes=0)) as origin:
+        return await origin.save()

@@ -1,188 +1,148 @@
-# ruff: noqa: ASYNC110 - the catalog is asked again and again
-"""Demands are met: copied, verified, ready; whatever fails is said, bounded and tried again; deletion needs a word."""
-
-from __future__ import annotations
+"""The promoter copies demanded chunks to SSD and deletes the chunks that the catalog has removed."""
 
 import asyncio
-import io
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from minio import Minio
 
+from libs.chunks.errors import AbortedError
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.protocol import Tier
-from services.worker.kv_transfer.base import RestoreEnd
-from services.worker.kv_transfer.placement.settings import PromoterSettings
+from libs.controller.wire.convert import to_proto
+from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
+from services.worker.kv_transfer.settings import PromoterSettings
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.conftest import register
-from tests.services.worker.kv_transfer.rig import at, draw_tokens, worker
-from tests.support.fault_proxy import Direction, FaultProxy
+from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, until_equal
 
-TOKENS = draw_tokens(3 * 256 + 48, seed=41)
-QUICK = PromoterSettings(retry_s=0.1)
+
+async def demand(worker, entries, priority: int = 0) -> None:
+    common = {"fingerprint": worker.model.fingerprint, "volume_id": worker.storage.volume_id, "priority": priority}
+    demands = [pb.Demand(hash=entry.chunk.hash, **common) for entry in entries]
+    await worker.catalog.SetDemands(pb.SetDemandsRequest(demands=demands), timeout=TIMEOUT_S)
 
 
 @pytest.fixture
-async def stored(catalog, model, bucket, tmp_path):
-    """A chat of four nodes, durable, of a worker that has gone."""
-    ranges = model.ranges(TOKENS)
-    async with worker(model, tmp_path / "origin", bucket, catalog.target, seed=3) as one:
-        one.pool.hold(ranges)
-        assert await one.checkpoint(ranges) == 0
-        return await one.lookup(TOKENS)
+def no_watch(monkeypatch):
+    """Keep the catalog from overwriting the lists that a test passes to `Promoter.update`."""
+    monkeypatch.setattr(CatalogClient, "watch_demands", AsyncMock())
 
 
-async def demand(bench, nodes, priority: int = 0) -> None:
-    await bench.stub.SetDemands(
-        pb.SetDemandsRequest(
-            demands=[
-                pb.Demand(
-                    fingerprint=bench.model.fingerprint, hash=node.chunk.hash, volume_id=bench.storage.local.node,
-                    priority=priority, requester="test",
-                )
-                for node in nodes
-            ]
-        ),
-        timeout=5,
-    )  # fmt: skip
+async def test_demanded_chunks_are_copied_once_and_their_demands_withdrawn(start_worker, stored):
+    worker = await start_worker()
+    counts = worker.counts.placement
+    await worker.register()
+    await demand(worker, stored)
+    await until(lambda: counts.met == 5)
+    assert counts.copied == worker.ssd.counts.files == 10
+    assert counts.copied_bytes == worker.ssd.used
+    assert counts.copying == counts.copying_bytes == 0
+    await until_equal(worker.demanded_hashes, [])
+    await until_equal(worker.replica_counts, [2] * 5)
+    assert set(await worker.restore(stored)) == {Tier.SSD}
+
+    already_present = counts.already_present
+    await demand(worker, stored[:1])
+    await until(lambda: counts.already_present > already_present)
+    assert (counts.copied, counts.met) == (10, 5)
 
 
-async def demands(bench) -> list[str]:
-    found = await bench.stub.ListDemands(pb.ListDemandsRequest(volume_id=bench.storage.local.node), timeout=5)
-    return [one.hash for one in found.demands]
+async def test_ram_is_preferred_to_s3_as_the_source(start_worker):
+    worker = await start_worker(ram_bytes=RAM_BYTES)
+    entries = await worker.save()
+    for key in worker.ssd.objects():
+        worker.ssd.remove(key, timeout_s=TIMEOUT_S)
+    worker.ram.remove(worker.ram.objects()[0], timeout_s=TIMEOUT_S)
+    await demand(worker, entries)
+    await until(lambda: worker.counts.placement.met == 5)
+    assert (worker.counts.placement.copied, worker.store.counts.gets) == (10, 1)
 
 
-async def test_demands_are_met_and_withdrawn(catalog, model, bucket, tmp_path, stored):
-    async with worker(model, tmp_path / "b", bucket, catalog.target) as other:
-        await register(catalog, model, node=other.storage.local.node, worker="other")
-        await demand(other, stored)
-        counts = other.storage.counts
-        await until(lambda: counts.placement.met == len(stored))
-        assert counts.placement.copied == 2 * len(stored) == counts.directory.files
-        assert counts.placement.copied_bytes == counts.directory.used_bytes
-        assert (counts.placement.copying, counts.placement.copying_bytes) == (0, 0)
-        async with asyncio.timeout(10):
-            while await demands(other):
-                await asyncio.sleep(0.02)
-            while any(len(node.replicas) < 2 for node in await other.lookup(TOKENS)):
-                await asyncio.sleep(0.02)
-        outcome, landed = await other.restore(other.plan(stored, TOKENS))
-        assert outcome.end is RestoreEnd.DONE and {node.tier for node in landed} == {Tier.SSD}
-        # Asked again, there is nothing to copy.
-        complete = counts.placement.complete
-        await demand(other, stored[:1])
-        await until(lambda: counts.placement.complete > complete)
-        assert counts.placement.copied == 2 * len(stored) and counts.placement.met == len(stored)
-        await other.storage.uses.flush()
-        assert counts.placement.used == len(stored)
-
-
-async def test_what_lies_in_memory_is_copied_from_there(catalog, model, bucket, tmp_path, stored):
-    async with worker(model, tmp_path / "b", bucket, catalog.target, memory=64 << 20) as other:
-        await other.restore(other.plan(stored, TOKENS))
-        counts = other.storage.counts
-        await until(lambda: counts.restore.persisted >= 4 and counts.restore.remembered == counts.restore.persisted)
-        local = other.storage.restorer._provider.sources.tiers.local
-        for key in local.objects():
-            local.remove(key, timeout_s=5)
-        gets = counts.store.gets
-        await demand(other, stored[-1:])
-        await until(lambda: counts.placement.met == 1)
-        assert counts.placement.copied == 2 and counts.store.gets == gets
-
-
-@pytest.mark.parametrize("how", ["flip", "truncate", "gone"])
-async def test_a_copy_that_fails_is_never_ready(catalog, model, bucket, tmp_path, stored, s3_server, how):
-    client = Minio(s3_server.endpoint, s3_server.access_key, s3_server.secret_key, secure=False, region="us-east-1")
-    receipts = stored[1].chunk.receipts
-    good = {receipt.key: client.get_object(receipt.bucket, receipt.key).read() for receipt in receipts}
-    for receipt in receipts:
-        data = bytearray(good[receipt.key])
-        data[len(data) // 2] ^= 1
-        if how == "gone":
-            client.remove_object(receipt.bucket, receipt.key)
+@pytest.mark.parametrize("fault", ["flip", "truncate", "delete"])
+async def test_a_failed_copy_is_never_ready_and_is_retried(start_worker, stored, bucket, fault):
+    originals = {receipt.key: bucket.read(receipt.key) for receipt in stored[1].chunk.receipts}
+    for key, data in originals.items():
+        if fault == "delete":
+            bucket.delete(key)
         else:
-            bent = bytes(data) if how == "flip" else good[receipt.key][:-9]
-            client.put_object(receipt.bucket, receipt.key, io.BytesIO(bent), len(bent))
-    async with worker(model, tmp_path / "b", bucket, catalog.target, promoter=QUICK) as other:
-        await register(catalog, model, node=other.storage.local.node, worker="other")
-        await demand(other, stored[:3])
-        counts = other.storage.counts
-        await until(lambda: counts.placement.met == 2 and counts.placement.failed >= 1)
-        assert (counts.placement.damaged > 0) is (how == "flip")
-        assert counts.directory.files == 4
-        async with asyncio.timeout(10):
-            while await demands(other) != [stored[1].chunk.hash]:
-                await asyncio.sleep(0.02)
-        ready = {node.chunk.hash: len(node.replicas) for node in await other.lookup(TOKENS)}
-        assert ready[stored[1].chunk.hash] == 0
-        # Mended, it is met by itself.
-        for receipt in receipts:
-            client.put_object(receipt.bucket, receipt.key, io.BytesIO(good[receipt.key]), len(good[receipt.key]))
-        await until(lambda: counts.placement.met == 3)
-        assert counts.directory.files == 6
+            bucket.write(key, corrupt(data, fault))
+    worker = await start_worker(promoter=PromoterSettings(retry_s=0.1))
+    counts = worker.counts.placement
+    await worker.register()
+    await demand(worker, stored[:3])
+    await until(lambda: counts.met == 2 and counts.failed)
+    assert (counts.corrupt > 0) is (fault == "flip")
+    assert worker.ssd.counts.files == 4
+    await until_equal(worker.demanded_hashes, [stored[1].chunk.hash])
+    await until_equal(worker.replica_counts, [2, 0, 2, 0, 0])
+
+    for key, data in originals.items():
+        bucket.write(key, data)
+    await until(lambda: counts.met == 3)
+    assert worker.ssd.counts.files == 6
 
 
-async def test_it_is_bounded_and_ends_when_told(catalog, model, bucket, tmp_path, stored):
-    """A store that says nothing holds as many copies as may be, and none of them holds up the end."""
-    host, _, port = bucket.endpoint.rpartition(":")
-    settings = PromoterSettings(copies=2, limit=100_000, copy_timeout_s=30.0)
-    async with FaultProxy(host, int(port)) as proxy:
-        async with worker(
-            model, tmp_path / "b", at(bucket, proxy.address), catalog.target, promoter=settings
-        ) as other:  # fmt: skip
-            proxy.blackhole(directions=frozenset({Direction.DOWN}))
-            await demand(other, stored)
-            counts = other.storage.counts.placement
-            await until(lambda: counts.demands == len(stored) and counts.copying > 0)
-            assert counts.copying <= 2
-            largest = max(receipt.size for node in stored for receipt in node.chunk.receipts)
-            assert counts.copying_bytes <= max(100_000, largest)
-            proxy.heal()
-            proxy.reset()
-        assert counts.copying == counts.copying_bytes == 0
+async def test_stalled_copies_stay_within_the_byte_limit_and_are_aborted_on_close(start_worker, stored):
+    def stall(key, size, *, timeout_s, abort):
+        abort.wait(2 * TIMEOUT_S)
+        raise AbortedError("cancelled")
+
+    worker = await start_worker(promoter=PromoterSettings(max_copies=2, max_bytes=100_000))
+    worker.store.get = stall
+    counts = worker.counts.placement
+    await demand(worker, stored[:4])
+    await until(lambda: counts.demands == 4 and counts.copying)
+    await asyncio.sleep(0)
+    assert counts.copying == 1, "any two objects exceed the limit"
+    await worker.aclose()
+    assert counts.copying == counts.copying_bytes == 0
 
 
-async def test_higher_priority_first(catalog, model, bucket, tmp_path, stored):
-    host, _, port = bucket.endpoint.rpartition(":")
-    async with (
-        FaultProxy(host, int(port)) as proxy,
-        worker(
-            model, tmp_path / "b", at(bucket, proxy.address), catalog.target, promoter=PromoterSettings(copies=1)
-        ) as other,
-    ):
-        order: list[str] = []
-        reporter = other.storage._reporter
-        present = reporter.present
-        reporter.present = lambda key: (order.append(key.hash), present(key))[1]
-        proxy.delay(0.3, frozenset({Direction.DOWN}))
-        await demand(other, stored[:1], priority=1)
-        await until(lambda: other.storage.counts.placement.copying == 1)
-        await demand(other, stored[1:2], priority=1)
-        await demand(other, stored[2:3], priority=9)
-        await until(lambda: other.storage.counts.placement.demands == 3)
-        proxy.heal()
-        await until(lambda: other.storage.counts.placement.met == 3)
-        assert list(dict.fromkeys(order)) == [stored[index].chunk.hash for index in (0, 2, 1)]
+async def test_higher_priority_demands_are_copied_first(start_worker, stored):
+    worker = await start_worker(promoter=PromoterSettings(max_copies=1))
+    worker.ssd.put = put = Mock(wraps=worker.ssd.put)
+    with stalled(worker.store, "get") as reading:
+        await demand(worker, stored[:1], priority=1)
+        await until(reading.is_set)
+        await demand(worker, stored[1:2], priority=1)
+        await demand(worker, stored[2:3], priority=9)
+        await until(lambda: worker.counts.placement.demands == 3)
+    await until(lambda: worker.counts.placement.met == 3)
+    assert [call.args[0].hash for call in put.call_args_list[::2]] == [stored[index].chunk.hash for index in (0, 2, 1)]
 
 
-async def test_removals_are_done_and_confirmed(catalog, model, bucket, tmp_path, stored):
-    """Only what is named goes, from disk and memory; nobody's absence of demand removes anything."""
-    async with worker(model, tmp_path / "b", bucket, catalog.target, memory=64 << 20) as other:
-        await other.restore(other.plan(stored, TOKENS))
-        counts = other.storage.counts
-        objects = sum(len(fill.ranges) for fill in other.plan(stored, TOKENS).nodes)
-        await until(lambda: counts.restore.persisted == counts.restore.remembered == objects)
-        promoter = next(task for task in other.storage._tasks if task.get_name() == "promoter")
-        assert not promoter.done()
-        tiers = other.storage.restorer._provider.sources.tiers
-        before = set(tiers.local.objects())
-        gone = pb.Removal(
-            fingerprint=model.fingerprint, owner=stored[-1].chunk.owner, hash=stored[-1].chunk.hash
-        )  # fmt: skip
-        await other.storage.promoter.learn(pb.DemandMap(removals=[gone]))
-        left = {key for key in before if key.hash != gone.hash}
-        await until(lambda: set(tiers.local.objects()) == set(tiers.memory.objects()) == left)
-        await until(lambda: counts.placement.removed == 2 * len(before - left) > 0)
-        await other.storage.promoter.learn(pb.DemandMap())
-        assert set(tiers.local.objects()) == left
+async def test_obsolete_and_malformed_demands_copy_nothing(start_worker, model, stored, no_watch):
+    worker = await start_worker()
+    malformed = to_proto(stored[0].chunk)
+    malformed.receipts[0].key = "not a key"
+    malformed.receipts[1].key = stored[1].chunk.receipts[1].key
+    demands = [
+        pb.Demand(fingerprint=model.fingerprint, hash=malformed.hash, chunk=malformed),
+        pb.Demand(fingerprint=model.fingerprint, hash="ab" * 32),
+    ]
+    worker.storage.promoter.update(pb.DemandMap(demands=demands))
+    await until(lambda: worker.counts.placement.failed == worker.counts.placement.obsolete == 1)
+    assert not worker.ssd.objects()
+
+
+async def test_only_removed_chunks_are_deleted_and_the_confirmation_is_retried(
+    start_worker, model, no_watch, monkeypatch
+):
+    confirm_removals, confirmed = CatalogClient.confirm_removals, []
+    failures = [CatalogUnavailableError("unavailable", None)]
+
+    async def fail_once(self, volume_id, chunks):
+        if failures:
+            raise failures.pop()
+        await confirm_removals(self, volume_id, chunks)
+        confirmed.extend(chunks)
+
+    monkeypatch.setattr(CatalogClient, "confirm_removals", fail_once)
+    worker = await start_worker(ram_bytes=RAM_BYTES)
+    tail = (await worker.save())[-1].chunk
+    others = {key for key in worker.ssd.objects() if key.hash != tail.hash}
+    removal = pb.Removal(fingerprint=model.fingerprint, owner=tail.owner, hash=tail.hash)
+    worker.storage.promoter.update(pb.DemandMap(removals=[removal]))
+    await until(lambda: confirmed == [(model.fingerprint, tail.hash)])
+    assert set(worker.ssd.objects()) == set(worker.ram.objects()) == others
+    assert worker.counts.placement.removed == 4

@@ -1,0 +1,267 @@
+"""The checkpointer saves each chunk once, in order and within its limits, also during outages."""
+
+import math
+import threading
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock, patch
+
+import pytest
+
+from libs.chunks.errors import UnreachableError
+from libs.controller.protocol import Tier
+from libs.service import telemetry
+from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError
+from services.worker.kv_transfer.checkpoint import capture
+from services.worker.kv_transfer.checkpoint.queue import CheckpointQueue
+from services.worker.kv_transfer.settings import CheckpointSettings
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import FULL, LAYOUT, PROMPT, WINDOWED, Model, random_tokens
+from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
+from tests.support.otlp import otlp_receiver
+
+# --- Deduplication ---
+
+
+@pytest.mark.parametrize("length", [48, 256, 3 * 256 + 40])
+async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_worker, length):
+    tokens = random_tokens(length)
+    origin, worker = await start_worker("origin"), await start_worker()
+    await origin.save(tokens)
+    entries = await worker.save(tokens)
+    assert (origin.store.counts.puts, worker.store.counts.puts) == (2 * len(entries), 0)
+    assert worker.counts.checkpoint.already_durable == len(entries)
+    assert origin.counts.checkpoint.lookup_refused == worker.counts.checkpoint.lookup_refused == 0
+    await until(lambda: worker.ssd.counts.files == 2 * len(entries))
+    assert set(await worker.restore(entries, "worker", tokens)) == {Tier.SSD}
+
+
+async def test_a_failed_local_copy_of_a_durable_chunk_is_only_counted(start_worker, stored):
+    worker = await start_worker()
+    worker.engine.capture = Mock(side_effect=MemoryError)
+    await worker.save()
+    await until(lambda: worker.counts.local_cache.fills_dropped == 5)
+    assert worker.counts.checkpoint.staged_bytes == 0
+
+
+async def test_a_prefix_shared_by_two_requests_is_captured_and_uploaded_once(start_worker):
+    worker = await start_worker()
+    ranges = worker.prefill(PROMPT[:768]) + worker.prefill(PROMPT[:512] + random_tokens(256))
+    assert worker.checkpointer.status().pending == 6
+    assert await worker.drain() == 0
+    assert all(worker.engine.outcomes(ranges))
+    assert list(worker.engine.captures.values()) == [1] * 4
+    assert worker.store.counts.puts == 2 * 4
+
+
+async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, model):
+    worker = await start_worker()
+    for without, receipts in [({WINDOWED}, 1), ({WINDOWED}, 1), ((), 2)]:
+        ranges = model.ranges(PROMPT[:256])
+        worker.engine.compute(ranges, without)
+        worker.offer(ranges)
+        assert await worker.drain() == 0
+        (entry,) = await worker.lookup()
+        assert len(entry.chunk.receipts) == worker.store.counts.puts == receipts
+
+
+# --- Limits ---
+
+
+async def test_chunks_wait_in_order_for_staging_memory(start_worker):
+    one_chunk = capture.max_encoded_bytes(LAYOUT, 256)
+    worker = await start_worker(checkpoint=CheckpointSettings(staging_bytes=one_chunk))
+    with sampled(worker.store, "put", lambda: worker.counts.checkpoint.staged_bytes) as staged_during_uploads:
+        entries = await worker.save()
+    assert 0 < max(staged_during_uploads) <= one_chunk
+    assert worker.checkpointer.status().deferred == 4
+    assert [settled.hash for settled, _ in worker.engine.settled] == [entry.chunk.hash for entry in entries]
+
+
+async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_worker):
+    worker = await start_worker(checkpoint=CheckpointSettings(max_pending=2))
+    ranges = worker.prefill()
+    assert worker.engine.outcomes(ranges[2:]) == [False] * 3
+    await until(lambda: worker.counts.checkpoint.pending == 0)
+    assert worker.engine.outcomes(ranges) == [True, True, False, False, False]
+    assert await worker.drain() == 0
+    assert worker.engine.settled[-3:] == [(token_range, True) for token_range in ranges[2:]]
+
+
+async def test_copying_hashing_and_writing_stay_off_the_event_loop(start_worker):
+    worker = await start_worker(ram_bytes=RAM_BYTES)
+    steps = [
+        (worker.engine, "capture"),
+        (capture, "encode_object"),
+        (worker.ram, "adopt"),
+        (worker.ssd, "put"),
+        (worker.store, "put"),
+    ]
+    for seed, (owner, name) in enumerate(steps):
+        with sampled(owner, name, threading.current_thread) as threads:
+            await worker.save(random_tokens(256, seed))
+        assert threads and threading.current_thread() not in threads
+
+
+# --- Failures ---
+
+
+async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_worker):
+    worker = await start_worker()
+    ranges = worker.prefill()
+    del worker.engine.resident[ranges[1].hash]
+    assert await worker.drain() == 4
+    assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
+    assert (worker.counts.checkpoint.dropped_not_resident, worker.counts.checkpoint.dropped_orphans) == (1, 3)
+    assert len(await worker.lookup()) == 1
+    await worker.save()
+
+
+async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy):
+    worker = await start_worker(s3_proxy=s3_proxy)
+    break_link(s3_proxy, "refuse")
+    ranges = worker.prefill()
+    await until(lambda: worker.counts.checkpoint.put_failed >= 2)
+    assert not worker.engine.settled and not await worker.lookup()
+    assert len(worker.files()) >= 2
+    s3_proxy.heal()
+    assert await worker.drain() == 0
+    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == 5
+
+
+async def test_catalog_calls_are_retried_during_an_outage(start_worker, catalog, proxy_to):
+    proxy = await proxy_to(catalog.target)
+    worker = await start_worker(catalog=proxy.address, catalog_timeout_s=2.0)
+    break_link(proxy, "refuse")
+    ranges = worker.prefill()
+    await until(lambda: worker.counts.checkpoint.catalog_failed)
+    assert not worker.engine.settled
+    proxy.heal()
+    assert await worker.drain() == 0
+    assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == 5
+
+
+async def test_checkpoints_wait_until_the_model_is_registered(start_worker):
+    worker = await start_worker(model=Model())
+    ranges = worker.prefill()
+    await until(lambda: worker.counts.checkpoint.catalog_failed)
+    await worker.register()
+    assert await worker.drain() == 0
+    assert all(worker.engine.outcomes(ranges))
+
+
+async def test_a_refused_lookup_does_not_prevent_the_upload(start_worker, monkeypatch):
+    monkeypatch.setattr(CatalogClient, "stored_groups", AsyncMock(side_effect=CatalogRefusedError("refused", "")))
+    worker = await start_worker()
+    await worker.save()
+    assert worker.counts.checkpoint.lookup_refused == 5
+
+
+async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker, model):
+    worker = await start_worker()
+    parentless = model.ranges(random_tokens(1_024))[2:]
+    worker.engine.compute(parentless)
+    # Publishing is held back until all four chunks can go into one batch.
+    with patch.object(CheckpointQueue, "start_publish", return_value=[]):
+        valid = worker.prefill(PROMPT[:512])
+        worker.offer(parentless)
+        await until(lambda: worker.store.counts.puts == 8 and worker.counts.checkpoint.staged_bytes == 0)
+    valid += worker.prefill(PROMPT[:256])
+    assert await worker.drain() == 2
+    assert worker.engine.outcomes(valid + parentless) == [True, True, True, False, False]
+    assert worker.counts.checkpoint.dropped_refused == 1
+
+
+async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
+    worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(timeout_s=0.3, put_timeout_s=0.2))
+    break_link(s3_proxy, "blackhole")
+    ranges = worker.prefill()
+    assert await worker.drain() == 5
+    assert not any(worker.engine.outcomes(ranges))
+    assert worker.counts.checkpoint.dropped_timeout >= 1
+    await until(lambda: worker.counts.checkpoint.staged_bytes == 0)
+
+
+# --- Drain and close ---
+
+
+async def test_a_drain_stops_at_its_timeout_and_closing_drops_the_rest(start_worker, s3_proxy):
+    worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(put_timeout_s=0.2))
+    break_link(s3_proxy, "blackhole")
+    ranges = worker.prefill()
+    assert await worker.checkpointer.drain(0.2) == 5
+    assert not worker.engine.settled
+    await worker.checkpointer.aclose()
+    ranges += worker.prefill(random_tokens(256))
+    assert not any(worker.engine.outcomes(ranges))
+
+
+async def drop_during_outage(worker):
+    """Leave `PROMPT` only in the local tiers: its uploads fail until they time out, and the engine evicts it."""
+    with patch.object(worker.store, "put", side_effect=UnreachableError("connection refused", remedy="")):
+        ranges = worker.prefill()
+        await until(lambda: len((worker.ssd or worker.ram).objects()) == 10)
+        worker.checkpointer.expire(math.inf)
+        await until(lambda: worker.counts.checkpoint.staged_bytes == 0)
+    assert not any(worker.engine.outcomes(ranges)) and not await worker.lookup()
+    worker.engine.resident.clear()
+    return ranges
+
+
+@pytest.mark.parametrize("tiers", [{"ram_bytes": RAM_BYTES, "ssd_bytes": 0}, {}], ids=["ram", "ssd"])
+async def test_a_drain_uploads_dropped_chunks_from_a_local_tier_once(start_worker, tiers):
+    origin, worker = await start_worker("origin", **tiers), await start_worker()
+    await drop_during_outage(origin)
+    for _ in range(2):
+        assert await origin.drain() == 0
+        assert origin.counts.checkpoint.drain_retries == 5
+    assert await worker.restore(await worker.lookup()) == [Tier.OBJECT] * 5
+
+
+async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):
+    worker = await start_worker()
+    ranges = await drop_during_outage(worker)
+    (path,) = worker.files(ranges[2].hash, FULL)
+    path.write_bytes(corrupt(path.read_bytes()))
+    assert await worker.drain() == 3
+    assert len(await worker.lookup()) == 2
+    assert worker.ssd.counts.quarantined == 1
+
+
+# --- Tracing ---
+
+
+async def test_checkpoints_appear_in_the_trace_of_their_request(start_worker, model):
+    trace_id, parent_id = "4b" * 16, "1a" * 8
+    worker = await start_worker()
+    tokens = PROMPT[: 256 + 32]
+    worker.engine.compute(model.ranges(tokens))
+
+    async def checkpoint(prompt, traceparent=f"00-{trace_id}-{parent_id}-01"):
+        worker.offer([replace(token_range, traceparent=traceparent) for token_range in model.ranges(prompt)])
+        await worker.drain()
+
+    async with otlp_receiver() as collector:
+        assert telemetry.configure("worker", collector.endpoint)
+        try:
+            await checkpoint(tokens)
+            await checkpoint(tokens)
+            await checkpoint(random_tokens(256))
+            await checkpoint(tokens, traceparent="")
+            await checkpoint(tokens[:256], traceparent="malformed")
+        finally:
+            await telemetry.shutdown()
+
+    spans = [span for span in collector.spans if span.name == "worker.checkpoint"]
+    traced = sorted((span for span in spans if span.trace_id == trace_id), key=lambda span: span.end_ns)
+    assert [tuple(span.attributes[f"segue.{name}"] for name in ("start", "tokens", "outcome")) for span in traced] == [
+        (0, 256, "published"),
+        (256, 32, "published"),
+        (0, 256, "already durable"),
+        (256, 32, "already durable"),
+        (0, 256, "not resident"),
+    ]
+    assert [span.attributes["segue.bytes"] > 0 for span in traced] == [True, True, False, False, False]
+    assert all(span.parent_id == parent_id and span.end_ns >= span.start_ns for span in traced)
+    assert len(spans) == len(traced) + 1, "a malformed context starts a new trace, and an empty one records nothing"
+    assert not worker.checkpointer._tracer._open

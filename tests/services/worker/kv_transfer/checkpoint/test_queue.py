@@ -1,0 +1,151 @@
+"""The checkpoint queue settles every offer exactly once and publishes parents before their children."""
+
+from itertools import pairwise
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+from libs.controller.protocol import AssignmentId
+from services.worker.engines.base import CheckpointRange
+from services.worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
+
+GROUPS = frozenset({"full", "windowed"})
+
+
+def chunk(path: str, sequence: int = 1) -> CheckpointRange:
+    """Make a range whose hash is its path in the prefix tree, so that "ab" is the parent of "abb"."""
+    end = 256 * len(path)
+    return CheckpointRange(sequence, AssignmentId("r", 1), "model", "owner", path[:-1], path, end - 256, end, False, ())
+
+
+def offer(queue: CheckpointQueue, path: str) -> list[Outcome]:
+    return [settlement.outcome for settlement in queue.offer(chunk(path), 0.0)]
+
+
+class QueueMachine(RuleBasedStateMachine):
+    """Performs the checkpointer's steps in any order and with any result."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.queue = CheckpointQueue(12, GROUPS)
+        self.now = 0.0
+        self.offered: list[CheckpointRange] = []
+        self.settled: list[Settlement] = []
+        self.uploading: list[Checkpoint] = []
+
+    def pending_hashes(self) -> set[str]:
+        return {checkpoint.range.hash for checkpoint in self.queue.pending()}
+
+    @rule(path=st.text("ab", min_size=1, max_size=5), sequence=st.integers(1, 3))
+    def offer_sequence(self, path, sequence):
+        for length in range(1, len(path) + 1):
+            self.offered.append(chunk(path[:length], sequence))
+            self.settled += self.queue.offer(self.offered[-1], self.now)
+
+    @rule(seconds=st.floats(0, 5))
+    def expire(self, seconds):
+        self.now += seconds
+        for checkpoint in self.queue.overdue(self.now - 10):
+            self.settled += self.queue.settle(checkpoint, Outcome.TIMED_OUT)
+
+    @rule(path=st.text("ab", min_size=1, max_size=3))
+    def evict(self, path):
+        self.settled += self.queue.drop_evicted(chunk(path))
+
+    @rule(limit=st.integers(1, 5), stored_chunks=st.integers(0, 5), unavailable=st.booleans())
+    def look_up(self, limit, stored_chunks, unavailable):
+        chain = self.queue.start_lookup(limit)
+        assert len(chain) <= limit
+        assert all(child.range.parent == parent.range.hash for parent, child in pairwise(chain))
+        if unavailable:
+            self.queue.retry(chain)
+            return
+        for index, checkpoint in enumerate(chain):
+            # The catalog never has a chunk without its parent.
+            durable = {""} | {settlement.range.hash for settlement in self.settled if settlement.outcome.durable}
+            is_stored = index < stored_chunks and checkpoint.range.parent in durable
+            self.settled += self.queue.finish_lookup(checkpoint, GROUPS if is_stored else ())
+
+    @rule(resident=st.booleans())
+    def capture(self, resident):
+        checkpoint = self.queue.next_to_capture()
+        if checkpoint is None:
+            return
+        checkpoint.stage = Stage.CAPTURING
+        assert checkpoint not in self.queue.overdue(float("inf"))
+        if resident:
+            checkpoint.stage = Stage.UPLOADING
+            self.uploading.append(checkpoint)
+        else:
+            self.settled += self.queue.settle(checkpoint, Outcome.NOT_RESIDENT)
+
+    @rule(index=st.integers(-2, 1))
+    def finish_upload(self, index):
+        if self.uploading:
+            checkpoint = self.uploading.pop(index % len(self.uploading))
+            if not checkpoint.settled:
+                checkpoint.stage = Stage.UPLOADED
+
+    @rule(limit=st.integers(1, 4), outcome=st.sampled_from([Outcome.PUBLISHED, Outcome.REFUSED, None]))
+    def publish(self, limit, outcome):
+        batch, unpublished = self.queue.start_publish(limit), self.pending_hashes()
+        for checkpoint in batch:
+            assert checkpoint.range.parent not in unpublished
+            unpublished.remove(checkpoint.range.hash)
+        if outcome is None:
+            self.queue.retry(batch)
+            return
+        for checkpoint in batch:
+            self.settled += self.queue.settle(checkpoint, outcome)
+
+    @invariant()
+    def every_offer_is_pending_or_settled_once(self):
+        pending = [token_range for checkpoint in self.queue.pending() for token_range in checkpoint.offers]
+        settled = [settlement.range for settlement in self.settled]
+        assert sorted(map(id, pending + settled)) == sorted(map(id, self.offered))
+
+    @invariant()
+    def no_chunk_waits_for_a_dropped_parent(self):
+        dropped = set(self.queue._dropped_hashes) - self.pending_hashes()
+        assert all(checkpoint.range.parent not in dropped for checkpoint in self.queue.pending())
+
+    def teardown(self):
+        for checkpoint in self.queue.pending():
+            self.settled += self.queue.settle(checkpoint, Outcome.CLOSED)
+        assert len(self.settled) == len(self.offered) and not self.queue
+
+
+TestQueue = QueueMachine.TestCase
+
+
+def test_descendants_of_a_dropped_chunk_are_orphans_until_it_is_offered_again():
+    queue = CheckpointQueue(10, GROUPS)
+    assert offer(queue, "a") == offer(queue, "aa") == []
+    settlements = queue.settle(queue.pending()[0], Outcome.REFUSED)
+    assert [settlement.outcome for settlement in settlements] == [Outcome.REFUSED, Outcome.ORPHAN]
+    assert offer(queue, "ab") == offer(queue, "abb") == [Outcome.ORPHAN]
+    assert offer(queue, "a") == offer(queue, "ab") == []
+
+
+def test_a_child_that_is_uploaded_first_waits_for_its_parent():
+    queue = CheckpointQueue(10, GROUPS)
+    for path in ("a", "ab", "abb"):
+        offer(queue, path)
+    parent, child, grandchild = queue.pending()
+    child.stage = grandchild.stage = Stage.UPLOADED
+    assert queue.start_publish(10) == []
+    parent.stage = Stage.UPLOADED
+    assert queue.start_publish(2) == [parent, child]
+    assert queue.start_publish(2) == []
+    queue.retry([parent, child])
+    assert queue.start_publish(10) == [parent, child, grandchild]
+
+
+def test_dropping_a_repeated_offer_of_a_durable_chunk_orphans_nothing():
+    queue = CheckpointQueue(1, GROUPS)
+    offer(queue, "a")
+    queue.settle(queue.pending()[0], Outcome.PUBLISHED)
+    offer(queue, "b")
+    assert offer(queue, "a") == [Outcome.QUEUE_FULL]
+    queue.settle(queue.pending()[0], Outcome.PUBLISHED)
+    assert offer(queue, "ab") == []

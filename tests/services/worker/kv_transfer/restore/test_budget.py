@@ -1,0 +1,74 @@
+"""A restore followed by prefill never takes more than the slack longer than prefill alone."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from libs.continuation.layout import LayerSpec, Layout
+from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.protocol import AssignmentId, PrefillCost
+from services.worker.engines.base import ChunkLoad, GroupRange
+from services.worker.kv_transfer.base import RestorePlan
+from services.worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions
+from services.worker.kv_transfer.settings import RestoreSettings
+
+FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
+MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])
+SETTINGS = RestoreSettings(slack_ms=300.0, slack_fraction=0.1)
+PREFILL_COSTS = st.lists(st.floats(0.01, 10.0), min_size=1, max_size=4).map(
+    lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(rates)]
+)
+
+
+def make_plan(layout: Layout, chunks: int) -> RestorePlan:
+    """Plan a restore from position 0 that loads sliding-window groups only within the final window."""
+    boundary = 256 * chunks
+    loads = []
+    for start in range(0, boundary, 256):
+        groups = [group for group in layout.groups if not group.window or start >= boundary - group.window]
+        ranges = tuple(GroupRange(group.name, start, start + 256) for group in groups)
+        loads.append(ChunkLoad(Node(Chunk("hash", "parent", start, start + 256)), (), ranges))
+    return RestorePlan(AssignmentId("r", 1), "model", "owner", boundary, tuple(loads))
+
+
+@given(PREFILL_COSTS, st.integers(0, 40), st.integers(1, 20))
+def test_prefill_time_is_the_sum_over_chunks(costs, first, count):
+    parts = [predict_prefill_ms(costs, 256 * index, 256 * (index + 1)) for index in range(first, first + count)]
+    assert predict_prefill_ms(costs, 256 * first, 256 * (first + count)) == pytest.approx(sum(parts))
+
+
+def test_a_position_is_resumable_only_if_its_sliding_window_is_loaded():
+    assert resumable_positions(make_plan(FULL, 5), FULL) == {256, 512, 768, 1_024, 1_280}
+    assert resumable_positions(make_plan(MIXED, 5), MIXED) == {1_280}
+    assert resumable_positions(make_plan(MIXED, 2), MIXED) == {256, 512}
+
+
+@given(
+    costs=PREFILL_COSTS,
+    layout=st.sampled_from([FULL, MIXED]),
+    fetch_times_ms=st.lists(st.floats(0.1, 5_000.0) | st.just(float("inf")), min_size=1, max_size=20),
+)
+def test_restoring_and_prefilling_the_rest_stays_within_the_slack(costs, layout, fetch_times_ms):
+    plan = make_plan(layout, len(fetch_times_ms))
+    budget, resumable = RestoreBudget(plan, costs, SETTINGS), resumable_positions(plan, layout)
+    elapsed_ms, position = 0.0, 0
+    for chunk, fetch_ms in zip(plan.chunks, fetch_times_ms, strict=True):
+        if elapsed_ms + fetch_ms > budget.limit_ms(position):
+            elapsed_ms = max(elapsed_ms, budget.limit_ms(position))
+            break
+        elapsed_ms += fetch_ms
+        if chunk.node.chunk.end in resumable:
+            position = chunk.node.chunk.end
+    total_ms = elapsed_ms + predict_prefill_ms(costs, position, plan.boundary)
+    prefill_only_ms = predict_prefill_ms(costs, 0, plan.boundary)
+    assert total_ms <= prefill_only_ms + max(300.0, 0.1 * prefill_only_ms) + 1e-6
+
+
+def test_there_is_no_limit_before_prefill_is_measured():
+    budget = RestoreBudget(make_plan(FULL, 3), [], SETTINGS)
+    assert budget.limit_ms(0) is None and budget.allows(1e9)
+
+
+def test_a_restore_may_start_only_if_predicted_within_the_slack():
+    budget = RestoreBudget(make_plan(FULL, 4), [PrefillCost(1 << 20, 1.0)], SETTINGS)
+    assert budget.allows(1_024 + 300) and not budget.allows(1_024 + 301)

@@ -1,0 +1,237 @@
+"""A restore loads only verified bytes, waits for a bounded time, and reports how far it got.
+
+Closing a worker at the end of each test also checks that no memory or lease is still held.
+"""
+
+import asyncio
+import time
+from dataclasses import replace
+from unittest.mock import Mock, patch
+
+import pytest
+
+from libs.controller.protocol import Tier
+from services.worker.kv_transfer.base import RestoreEnd, RestoreOutcome
+from services.worker.kv_transfer.restore import hedged_read
+from services.worker.kv_transfer.restore.fetcher import ObjectFetcher
+from services.worker.kv_transfer.threads import run_to_completion
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS
+from tests.services.worker.kv_transfer.support.faults import (
+    CORRUPTIONS,
+    LINK_FAULTS,
+    break_link,
+    corrupt,
+    sampled,
+    stalled,
+)
+from tests.services.worker.kv_transfer.support.harness import RESTORE, fix_latency
+
+COMPLETE = (RestoreEnd.DONE, len(PROMPT))
+
+# --- Bad data ---
+
+
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+async def test_a_corrupt_ssd_file_is_replaced_from_s3(start_worker, corruption):
+    worker = await start_worker("origin")
+    entries = await worker.save()
+    await worker.aclose()
+    other_object = worker.files(entries[4].chunk.hash)[0].read_bytes()
+    for path in worker.files(entries[3].chunk.hash):
+        path.write_bytes(corrupt(path.read_bytes(), corruption, other_object))
+
+    worker = await start_worker("origin")
+    assert await worker.restore(entries) == [Tier.SSD, Tier.SSD, Tier.SSD, Tier.OBJECT, Tier.SSD]
+    assert worker.counts.restore.corrupt == worker.ssd.counts.quarantined == 2
+    await until(lambda: len(worker.files(entries[3].chunk.hash)) == 2)
+
+
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+async def test_a_corrupt_s3_object_ends_the_restore_before_its_chunk(start_worker, stored, bucket, corruption):
+    key, other_key = stored[2].chunk.receipts[0].key, stored[1].chunk.receipts[0].key
+    bucket.write(key, corrupt(bucket.read(key), corruption, bucket.read(other_key)))
+    worker = await start_worker()
+    outcome, _ = await worker.run(worker.plan(stored))
+    assert (outcome.end, outcome.boundary) == (RestoreEnd.CORRUPT, 512)
+    assert stored[2].chunk.hash in outcome.detail
+    assert worker.counts.restore.corrupt == 1
+
+
+async def test_a_missing_object_ends_the_restore_before_its_chunk(start_worker, stored, bucket):
+    for receipt in stored[1].chunk.receipts:
+        bucket.delete(receipt.key)
+    worker = await start_worker()
+    assert await worker.try_restore(stored) == (RestoreEnd.GONE, 256)
+    assert worker.counts.restore.gone == 1
+
+
+@pytest.mark.parametrize("change", [{"hash": "not a hash"}, {"receipts": ()}])
+async def test_an_unusable_catalog_entry_ends_the_restore_before_its_chunk(start_worker, stored, change):
+    stored[1] = replace(stored[1], chunk=replace(stored[1].chunk, **change))
+    worker = await start_worker()
+    assert await worker.try_restore(stored) == (RestoreEnd.GONE, 256)
+
+
+async def test_an_empty_plan_is_done(start_worker, stored):
+    worker = await start_worker()
+    assert await worker.run(replace(worker.plan(stored), chunks=())) == (RestoreOutcome(*COMPLETE), [])
+
+
+@pytest.mark.parametrize("target", [(ObjectFetcher, "acquire"), (hedged_read, "open_verified")])
+async def test_an_unexpected_error_reaches_the_caller(start_worker, stored, target):
+    worker = await start_worker()
+    with patch.object(*target, side_effect=MemoryError), pytest.raises(MemoryError):
+        await worker.try_restore(stored)
+    await worker.restore(stored)
+
+
+# --- Concurrent restores ---
+
+
+async def test_concurrent_restores_fetch_each_object_once(start_worker, stored):
+    worker = await start_worker()
+    assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(6))) == [COMPLETE] * 6
+    assert (worker.store.counts.gets, worker.counts.restore.shared) == (RESTORED_OBJECTS, 5 * RESTORED_OBJECTS)
+    assert worker.counts.restore.fetch_bytes == 0
+
+
+async def test_a_shared_fetch_is_checked_against_the_tokens_of_each_request(start_worker, stored):
+    worker = await start_worker()
+    other_tokens = list(PROMPT)
+    other_tokens[300] ^= 1
+    matching, (mismatched, _) = await asyncio.gather(
+        worker.try_restore(stored), worker.run(worker.plan(stored, other_tokens))
+    )
+    assert matching == COMPLETE
+    assert (mismatched.end, mismatched.boundary) == (RestoreEnd.CORRUPT, 256)
+
+
+@pytest.mark.parametrize("limit_in_chunks", [0.1, 0.7, 1.0, 1.5])
+async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, stored, limit_in_chunks):
+    chunk_bytes = sum(receipt.size for receipt in stored[0].chunk.receipts)
+    limit = int(chunk_bytes * limit_in_chunks)
+    worker = await start_worker(restore=replace(RESTORE, fetch_bytes=limit))
+    with sampled(hedged_read.ReadPool, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
+        assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(4))) == [COMPLETE] * 4
+    assert 0 < max(held_bytes) <= max(chunk_bytes, limit)
+
+
+# --- Time limits ---
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", LINK_FAULTS)
+async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, stored, s3_proxy, fault):
+    worker = await start_worker(s3_proxy=s3_proxy, restore=replace(RESTORE, fetch_timeout_s=0.5))
+    pool = worker.storage.restorer._fetcher._pool
+    break_link(s3_proxy, fault)
+    # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
+    while not pool.in_cooldown(worker.store):
+        assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
+    await until(lambda: worker.counts.restore.fetching == worker.counts.restore.hedging == 0)
+
+    with patch.object(worker.store, "get", side_effect=AssertionError("read during the cooldown")):
+        assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
+    assert worker.counts.restore.source_cooldowns > 0
+
+    s3_proxy.heal()
+    s3_proxy.reset()
+    pool.settings = RESTORE
+    with patch.object(hedged_read, "time", Mock(monotonic=lambda: time.monotonic() + RESTORE.cooldown_s)):
+        await worker.restore(stored)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", LINK_FAULTS)
+async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker, stored, s3_proxy, fault):
+    worker = await start_worker(s3_proxy=s3_proxy, prefill_ms_per_token=2.0)
+    break_link(s3_proxy, fault)
+    assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
+    assert worker.counts.restore.too_slow == 1 or fault in ("refuse", "cut")
+
+
+async def test_time_spent_on_earlier_plans_counts_against_the_slack(start_worker, stored):
+    worker = await start_worker(prefill_ms_per_token=2.0, restore=replace(RESTORE, slack_ms=600_000))
+    with stalled(worker.store, "get"):
+        outcome, _ = await worker.run(replace(worker.plan(stored), spent_ms=600_000))
+    assert (outcome.end, worker.counts.restore.too_slow) == (RestoreEnd.UNAVAILABLE, 1)
+    await worker.restore(stored)
+
+
+async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(start_worker, stored):
+    worker = await start_worker(prefill_ms_per_token=0.01)
+    fix_latency(worker.store.meter, 5_000.0)
+    assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
+    assert (worker.counts.restore.skipped, worker.store.counts.gets) == (1, 0)
+
+
+# --- Stopping ---
+
+
+def pause_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
+    """Make `load` uninterruptible, like a device copy. It sets the first event and then waits for the second."""
+    loading, resume = asyncio.Event(), asyncio.Event()
+
+    async def load(*args):
+        loading.set()
+        await run_to_completion(resume.wait())
+
+    engine.load = load
+    return loading, resume
+
+
+async def test_stop_finishes_the_chunk_that_is_being_loaded(start_worker, stored):
+    worker, stop = await start_worker(), asyncio.Event()
+    with sampled(worker.engine, "load", stop.set):
+        assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 256)
+    assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 0)
+
+
+async def test_stop_does_not_wait_for_a_stalled_read(start_worker, stored):
+    worker, stop = await start_worker(), asyncio.Event()
+    with stalled(worker.store, "get") as reading:
+        restore = asyncio.create_task(worker.try_restore(stored, stop))
+        await until(reading.is_set)
+        stop.set()
+        assert await restore == (RestoreEnd.STOPPED, 0)
+
+
+async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_worker):
+    worker = await start_worker()
+    loading, resume = pause_loads(worker.engine)
+    restore = asyncio.create_task(worker.try_restore(await worker.save()))
+    await until(loading.is_set)
+    for _ in range(3):
+        restore.cancel()
+        await asyncio.sleep(0.01)
+        assert not restore.done() and worker.ssd.counts.leases > 0
+    resume.set()
+    with pytest.raises(asyncio.CancelledError):
+        await restore
+
+
+async def test_close_waits_for_the_current_load_and_stops_the_rest(start_worker, stored):
+    worker = await start_worker()
+    loading, resume = pause_loads(worker.engine)
+    restore = asyncio.create_task(worker.try_restore(stored))
+    await until(loading.is_set)
+    closing = asyncio.create_task(worker.storage.restorer.aclose())
+    await asyncio.sleep(0.05)
+    assert not closing.done()
+    resume.set()
+    await closing
+    assert await restore == (RestoreEnd.STOPPED, 256)
+
+
+async def test_cancellation_at_any_moment_leaks_nothing(start_worker, stored):
+    worker = await start_worker(ssd_bytes=0, restore=replace(RESTORE, fetch_bytes=400_000))
+    for attempt in range(40):
+        restore = asyncio.create_task(worker.try_restore(stored))
+        await asyncio.sleep(0.0004 * attempt)
+        was_running = restore.cancel()
+        await asyncio.wait([restore])
+        assert restore.cancelled() == was_running
+    counts = worker.counts.restore
+    await until(lambda: counts.fetch_bytes == counts.fetching == counts.active == counts.waiting == 0)
+    await worker.restore(stored)

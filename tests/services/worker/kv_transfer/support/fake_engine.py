@@ -1,0 +1,145 @@
+"""A made-up model, and an engine whose KV cache is reproducible random bytes."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import secrets
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from libs.chunks.cost import CostMeter, ReadCost
+from libs.continuation import chain, tenancy
+from libs.continuation.layout import LayerSpec, Layout
+from libs.continuation.objects import ObjectView
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.controller.protocol import AssignmentId
+from libs.controller.wire.convert import to_proto
+from services.worker.engines.base import CheckpointRange, ChunkLoad, GroupKV, catalog_groups
+
+LAYOUT = Layout.from_layers(LayerSpec(layer, window, 2, 16, "float32") for layer, window in enumerate([512, None, 512]))
+WINDOWED, FULL = (group.name for group in LAYOUT.groups)
+GEMMA_LAYOUT = Layout.from_layers(
+    LayerSpec(layer, None if layer in (5, 11, 17) else 512, 1, 256, "float32") for layer in range(18)
+)
+_SEQUENCE_IDS = itertools.count(1)
+
+
+def random_tokens(count: int, seed: int = 0) -> tuple[int, ...]:
+    return tuple(random.Random(seed).choices(range(512), k=count))
+
+
+PROMPT = random_tokens(4 * 256 + 64, seed=1_000)
+"""Four chunks and a tail, which are stored as ten objects."""
+RESTORED_OBJECTS = 8
+"""Objects that a restore of `PROMPT` reads. The first two chunks lie outside the sliding window."""
+
+
+@dataclass
+class Model:
+    """A model and one tenant. Random identities keep tests apart in the shared bucket."""
+
+    layout: Layout = LAYOUT
+    fingerprint: str = field(default_factory=lambda: secrets.token_hex(32))
+    salt: str = field(default_factory=lambda: secrets.token_hex(32))
+
+    @property
+    def owner(self) -> str:
+        return tenancy.owner(self.salt)
+
+    def ranges(self, tokens: Sequence[int]) -> list[CheckpointRange]:
+        """Return the ranges that an engine would announce for a new request with these tokens."""
+        sequence = next(_SEQUENCE_IDS)
+        return [
+            CheckpointRange(
+                sequence,
+                AssignmentId(f"r{sequence}", 1),
+                self.fingerprint,
+                self.owner,
+                node.parent,
+                node.hash,
+                node.start,
+                node.end,
+                node.is_tail,
+                tuple(tokens[node.start : node.end]),
+            )
+            for node in chain.plan(chain.root(self.fingerprint, self.salt), tokens).nodes
+        ]
+
+    def registration(self, endpoint: pb.Endpoint) -> pb.RegisterRequest:
+        model = pb.Model(
+            fingerprint=self.fingerprint,
+            groups=[to_proto(group) for group in catalog_groups(self.layout)],
+            chunk_tokens=256,
+            weights="ab" * 32,
+            variant="cpu.float32.none.test.linear.1",
+            max_context=32_768,
+            vocab_size=512,
+        )
+        return pb.RegisterRequest(endpoint=endpoint, models=[model], names=["model"])
+
+
+class FakeEngine:
+    """The part of `KVConnector` that storage calls. Engines with different seeds compute different bytes.
+
+    Attributes:
+        resident: The layer groups that can be captured, by chunk hash.
+        captures: Successful captures by chunk hash.
+        settled: Each settled range and whether it was durable, in order.
+        loaded: Restored KV cache by (chunk hash, layer group).
+    """
+
+    def __init__(self, layout: Layout = LAYOUT, seed: str = "") -> None:
+        self.layout = layout
+        self.seed = seed
+        self.load_meter = CostMeter(ReadCost(0.1, 4e6))
+        self.resident: dict[str, list[str]] = {}
+        self.captures: Counter[str] = Counter()
+        self.settled: list[tuple[CheckpointRange, bool]] = []
+        self.loaded: dict[tuple[str, str], GroupKV] = {}
+
+    def compute(self, ranges: Iterable[CheckpointRange], without: Collection[str] = ()) -> None:
+        """Make ranges available for capture, except in the layer groups named in `without`."""
+        for token_range in ranges:
+            self.resident[token_range.hash] = [group.name for group in self.layout.groups if group.name not in without]
+
+    def kv(self, chunk_hash: str, group_name: str, tokens: int) -> GroupKV:
+        """Return the KV cache that this engine computes for a chunk."""
+        group = self.layout.group(group_name)
+        rng = random.Random(self.seed + chunk_hash + group_name)
+        size = tokens * group.bytes_per_token // (2 * len(group.layers))
+        return GroupKV(*({layer: rng.randbytes(size) for layer in group.layers} for _ in "kv"))
+
+    def outcomes(self, ranges: Iterable[CheckpointRange]) -> list[bool]:
+        """Return whether each range became durable, and check that each was settled exactly once."""
+        results = [[durable for settled, durable in self.settled if settled is offered] for offered in ranges]
+        assert all(len(result) == 1 for result in results), results
+        return [durable for (durable,) in results]
+
+    async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
+        for group_range, view in zip(chunk.ranges, objects, strict=True):
+            self.loaded[chunk.node.chunk.hash, group_range.group] = read_kv(view)
+
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, GroupKV] | None:
+        groups = self.resident.get(token_range.hash)
+        if groups is None:
+            return None
+        self.captures[token_range.hash] += 1
+        return {
+            name: self.kv(token_range.hash, name, len(token_range.tokens)) for name in groups if name not in skip_groups
+        }
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        self.settled.append((token_range, durable))
+
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        return ()
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        return ()
+
+
+def read_kv(view: ObjectView) -> GroupKV:
+    """Copy the keys and values out of a stored object."""
+    return GroupKV(*({layer: bytes(view.raw(f"{kind}.{layer}")) for layer in view.group.layers} for kind in "kv"))

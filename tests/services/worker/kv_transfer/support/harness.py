@@ -1,0 +1,209 @@
+"""A worker's real storage, connected to a fake engine, a real catalog and a real S3 server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import grpc
+
+from libs.chunks.cost import CostMeter, ReadCost
+from libs.continuation.layout import needed_chunks
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.controller.catalog_facts import Node
+from libs.controller.protocol import AssignmentId, PrefillCost, Tier
+from libs.controller.wire.convert import from_proto
+from libs.s3.client import S3Config
+from libs.service.channel import open_channel
+from libs.service.transport import Transport
+from services.worker.engines.base import CheckpointRange, ChunkLoad, GroupRange
+from services.worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
+from services.worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
+from services.worker.kv_transfer.storage import Storage, open_storage
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
+
+TIMEOUT_S = 30.0
+RAM_BYTES = 64 << 20
+RESTORE = RestoreSettings(fetch_timeout_s=2 * TIMEOUT_S, min_hedge_delay_ms=1e6, cooldown_s=3_600)
+"""Settings under which no read times out or is hedged before the test's own deadline."""
+_FIXED_LATENCY_MS = {Tier.RAM: 0.1, Tier.SSD: 1.0, Tier.PEER: 2.0, Tier.OBJECT: 5.0}
+
+
+class StorageWorker:
+    """Drives one `Storage` as the worker's endpoint would. Create it with `open_worker`."""
+
+    def __init__(
+        self, model: Model, engine: FakeEngine, storage: Storage, channel: grpc.aio.Channel, folder: Path
+    ) -> None:
+        self.model = model
+        self.engine = engine
+        self.storage = storage
+        self.folder = folder
+        self.counts = storage.counts
+        self.checkpointer = storage.checkpointer
+        self.ram = storage.tiers.local.ram
+        self.ssd = storage.tiers.local.ssd
+        self.store = storage.tiers.store
+        self.peers = storage.tiers.peers
+        self.catalog = catalog_pb2_grpc.CatalogStub(channel)
+        self._channel = channel
+        self._closed = False
+
+    async def aclose(self) -> None:
+        """Close the storage and check that nothing leaked. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        await asyncio.wait_for(self.storage.aclose(), TIMEOUT_S)
+        await self._channel.close()
+        restore = self.counts.restore
+        assert restore.active == restore.waiting == restore.fetching == restore.fetch_bytes == restore.hedging == 0
+        assert all(tier.counts.leases == 0 for tier in self.storage.tiers.local.tiers)
+
+    async def register(self, address: str = "127.0.0.1:1") -> int:
+        """Register the worker and return its epoch. Lookups list only the replicas of registered workers."""
+        endpoint = pb.Endpoint(
+            worker=self.folder.name, address=address, family="ipv4", volume_id=self.storage.volume_id
+        )
+        return (await self.catalog.Register(self.model.registration(endpoint), timeout=TIMEOUT_S)).epoch
+
+    def offer(self, ranges: Sequence[CheckpointRange]) -> None:
+        for token_range in ranges:
+            self.checkpointer.offer(token_range)
+
+    def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
+        """Compute a prompt and offer its chunks, without waiting for the checkpoints."""
+        ranges = self.model.ranges(tokens)
+        self.engine.compute(ranges)
+        self.offer(ranges)
+        return ranges
+
+    async def drain(self) -> int:
+        return await self.checkpointer.drain(TIMEOUT_S)
+
+    async def save(self, tokens: Sequence[int] = PROMPT) -> list[Node]:
+        """Compute a prompt, check that all of it becomes durable, and return its catalog entries."""
+        ranges = self.prefill(tokens)
+        assert await self.drain() == 0
+        assert all(self.engine.outcomes(ranges))
+        entries = await self.lookup(tokens)
+        assert [entry.chunk.hash for entry in entries] == [token_range.hash for token_range in ranges]
+        return entries
+
+    async def lookup(self, tokens: Sequence[int] = PROMPT) -> list[Node]:
+        request = pb.LookupRequest(fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens)
+        reply = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
+        entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
+        return [from_proto(Node, entry) for entry in entries]
+
+    async def replica_counts(self) -> list[int]:
+        """Return the number of ready replicas of each chunk of `PROMPT`."""
+        return [len(entry.replicas) for entry in await self.lookup()]
+
+    async def demanded_hashes(self) -> list[str]:
+        """Return the chunks that the catalog still wants copied to this SSD."""
+        request = pb.ListDemandsRequest(volume_id=self.storage.volume_id)
+        return [demand.hash for demand in (await self.catalog.ListDemands(request, timeout=TIMEOUT_S)).demands]
+
+    def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
+        return sorted((self.folder / "v1").rglob(f"{chunk_hash}/{group}/*.safetensors"))
+
+    def plan(self, entries: Sequence[Node], tokens: Sequence[int] = PROMPT) -> RestorePlan:
+        """Plan to load exactly what prefill needs in order to resume after the last entry."""
+        boundary = entries[-1].chunk.end
+        ranges: list[list[GroupRange]] = [[] for _ in entries]
+        for need in needed_chunks(self.model.layout, [entry.chunk for entry in entries], boundary):
+            ranges[need.node].append(GroupRange(need.group, need.start, need.end))
+        chunks = tuple(
+            ChunkLoad(entry, tuple(tokens[entry.chunk.start : entry.chunk.end]), tuple(chunk_ranges))
+            for entry, chunk_ranges in zip(entries, ranges, strict=True)
+        )
+        return RestorePlan(AssignmentId("restore", 1), self.model.fingerprint, self.model.owner, boundary, chunks)
+
+    async def run(
+        self, plan: RestorePlan, stop: asyncio.Event | None = None
+    ) -> tuple[RestoreOutcome, list[LoadedChunk]]:
+        """Run a plan, and check that exactly the chunks up to its outcome were reported, in order."""
+        loaded: list[LoadedChunk] = []
+        async with asyncio.timeout(TIMEOUT_S):
+            outcome = await self.storage.restorer.restore(plan, loaded.append, stop or asyncio.Event())
+        planned_ends = [chunk.node.chunk.end for chunk in plan.chunks]
+        assert [chunk.end for chunk in loaded] == [end for end in planned_ends if end <= outcome.boundary]
+        return outcome, loaded
+
+    async def try_restore(self, entries: Sequence[Node], stop: asyncio.Event | None = None) -> tuple[RestoreEnd, int]:
+        """Restore `PROMPT`, and return why and at which position the restore ended."""
+        outcome, _ = await self.run(self.plan(entries), stop)
+        return outcome.end, outcome.boundary
+
+    async def restore(
+        self, entries: Sequence[Node], computed_by: str = "origin", tokens: Sequence[int] = PROMPT
+    ) -> list[Tier]:
+        """Restore a prompt, check its bytes against those of the named worker, and return each chunk's tier."""
+        plan = self.plan(entries, tokens)
+        self.engine.loaded.clear()
+        outcome, loaded = await self.run(plan)
+        assert outcome == RestoreOutcome(RestoreEnd.DONE, plan.boundary)
+        reference = FakeEngine(self.model.layout, computed_by)
+        for chunk in plan.chunks:
+            for group_range in chunk.ranges:
+                key = (chunk.node.chunk.hash, group_range.group)
+                identical = self.engine.loaded[key] == reference.kv(*key, len(chunk.tokens))
+                assert identical, f"{key} was restored with different bytes"
+        return [chunk.tier for chunk in loaded]
+
+
+async def open_worker(
+    model: Model,
+    folder: Path,
+    s3: S3Config,
+    catalog: str,
+    *,
+    engine: FakeEngine | None = None,
+    ssd_bytes: int = 1 << 30,
+    prefill_ms_per_token: float = 0.0,
+    measure_costs: bool = False,
+    **overrides: object,
+) -> StorageWorker:
+    """Open a worker's storage.
+
+    Args:
+        model: The model and tenant.
+        folder: The SSD directory. Its name is also the worker's id and the seed of its KV cache.
+        s3: The object store.
+        catalog: HOST:PORT of the catalog.
+        engine: Replaces the fake engine.
+        ssd_bytes: Capacity of the SSD tier, or 0 for none.
+        prefill_ms_per_token: The speed that restores compete with, or 0 for no time limit.
+        measure_costs: By default tier costs are fixed, so that the choice of tier does not depend on machine load.
+        overrides: Fields of `StorageSettings`.
+    """
+    engine = engine or FakeEngine(model.layout, folder.name)
+    ssd = SsdSettings(folder, ssd_bytes, keep_free_bytes=0) if ssd_bytes else None
+    settings = replace(StorageSettings(s3, ssd, catalog_timeout_s=TIMEOUT_S, restore=RESTORE), **overrides)
+    prefill = [PrefillCost(1 << 20, prefill_ms_per_token)] if prefill_ms_per_token else []
+    connect = partial(open_channel, transport=Transport())
+    channel = connect(catalog)
+    storage = await open_storage(
+        settings, engine=engine, layout=model.layout, catalog=channel, prefill=prefill.copy, open_peer=connect
+    )
+    if not measure_costs:
+        for tier, meter in storage.tiers.meters().items():
+            fix_latency(meter, _FIXED_LATENCY_MS[tier])
+    return StorageWorker(model, engine, storage, channel, folder)
+
+
+def fix_latency(meter: CostMeter, latency_ms: float) -> None:
+    """Make a meter report a constant cost, whatever it observes."""
+    meter.estimate = partial(ReadCost, latency_ms, bytes_per_ms=1e6, samples=1)
+
+
+async def until_equal(read: Callable[[], Awaitable[object]], expected: object) -> None:
+    """Poll another service until it returns the expected value."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while await read() != expected:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
