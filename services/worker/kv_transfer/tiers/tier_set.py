@@ -107,9 +107,8 @@ class TierSet:
         listed += [replica.content_id for replica in request.replicas if replica.volume_id == self.local.volume_id]
         for tier in self.local.tiers:
             cached = [key.content_id for key in tier.find(*request.id)]
-            for content_id in dict.fromkeys(listed + cached):
-                if content_id in cached:
-                    candidates.append(Candidate(tier, request.expect(content_id)))  # noqa: PERF401
+            ordered = [content_id for content_id in dict.fromkeys(listed + cached) if content_id in cached]
+            candidates += [Candidate(tier, request.expect(content_id)) for content_id in ordered]
         for replica in request.replicas:
             peer = self.peers.find(replica.volume_id)
             content_id = replica.content_id or request.s3_content_id
