@@ -242,7 +242,7 @@ class ScriptedChunks:
     def __init__(self, pieces: list[pb.FetchChunkResponse]) -> None:
         self.pieces = pieces
 
-    async def open(self, request):
+    async def stream(self, request):
         for piece in self.pieces:
             yield piece
 
