@@ -10,6 +10,7 @@ from services.worker.kv_transfer.catalog import replicas, usage
 from services.worker.kv_transfer.catalog.client import CatalogRefusedError, CatalogUnavailableError
 from services.worker.kv_transfer.metrics import ReplicaCounts, UsageCounts
 from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, until_equal
 
 KEYS = [ObjectKey("00" * 32, "00" * 16, f"{index:064x}", "full", "00" * 32) for index in range(3)]
@@ -52,15 +53,15 @@ async def test_a_replica_stays_ready_while_another_computation_of_it_is_on_ssd(s
 
 async def test_files_of_an_unknown_chunk_are_recorded_only_once_it_is_published(start_worker, catalog, model):
     worker = await start_worker()
-    entries = await worker.save()
+    entries = await worker.save(PROMPT[:512])
     await worker.aclose()
     await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(model.fingerprint, entries[-1].chunk.hash))])
 
     restarted = await start_worker()
-    await until(lambda: restarted.counts.replicas == ReplicaCounts(sent=8, unknown=2))
+    await until(lambda: restarted.counts.replicas == ReplicaCounts(sent=2, unknown=2))
     await restarted.register()
-    await restarted.save()
-    await until_equal(restarted.replica_counts, [2] * 5)
+    await restarted.save(PROMPT[:512])
+    await until_equal(restarted.replica_counts, [2, 2])
 
 
 async def test_a_failed_replica_update_does_not_overwrite_a_newer_one():

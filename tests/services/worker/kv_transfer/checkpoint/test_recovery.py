@@ -100,6 +100,7 @@ def lose_objects(bucket, entries) -> None:
             bucket.delete(receipt.key)
 
 
+@pytest.mark.slow
 async def test_three_times_the_kv_cache_is_served_while_s3_is_stalled(start, bucket):
     prompts = [random_tokens(1_024, seed) for seed in range(12)]
     worker = await start(staging_bytes=capture.max_encoded_bytes(LAYOUT, 256), timeout_s=3_600)
