@@ -58,7 +58,9 @@ async def test_files_of_an_unknown_chunk_are_recorded_only_once_it_is_published(
     await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(model.fingerprint, entries[-1].chunk.hash))])
 
     restarted = await start_worker()
-    await until(lambda: restarted.counts.replicas == ReplicaCounts(sent=2, unknown=2))
+    counts = restarted.counts.replicas
+    await until(lambda: counts.sent + counts.unknown + counts.dropped == 4)
+    assert counts == ReplicaCounts(sent=2, unknown=2)
     await restarted.register()
     await restarted.save(PROMPT[:512])
     await until_equal(restarted.replica_counts, [2, 2])
