@@ -109,12 +109,13 @@ async def update_chunk_records(
         for record, chunk_key in chunk_keys.items():
             stored = found.get(record.key)
             write = plan_write(record, stored.value if stored else None)
+            record_would_exist = isinstance(write, Put) or (write is None and stored is not None)
+            if record_would_exist and chunk_key not in found:
+                unknown.append(record.hash)
+                continue
             if write is None:
                 continue
             if isinstance(write, Put):
-                if chunk_key not in found:
-                    unknown.append(record.hash)
-                    continue
                 compare.append(Exists(chunk_key))
             compare.append(Unchanged.since_read(record.key, stored))
             writes.append(write)
