@@ -127,7 +127,7 @@ def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path
     victim.join(30)
     assert not (tmp_path / "slow").exists()
 
-    started, proceed = context.Event(), context.Event()  # the killed process may hold the old ones
+    started, proceed = context.Event(), context.Event()  # The killed process may still own the old locks.
     builder = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
     builder.start()
     assert started.wait(240)

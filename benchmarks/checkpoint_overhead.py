@@ -1,0 +1,90 @@
+"""Measure how much checkpointing to SSD and a local MinIO slows down decode on one CPU thread.
+
+The prompts' checkpoints are held back until every lane is decoding, so that they overlap the measured steps. Three
+workers take turns: one without storage, one with it, and one whose staging memory holds only a single chunk.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import tempfile
+from collections import defaultdict
+from contextlib import AsyncExitStack
+from itertools import pairwise
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+
+from benchmarks.support.report import spread, write_report
+from cli.embedded.etcd import EtcdServer
+from cli.embedded.minio import MinioServer
+from cli.embedded.models import DEMO_MODEL, default_cache
+from libs.continuation.chain import CHUNK_TOKENS
+from services.worker.engines.native.model.source import resolve
+from tests.services.worker.exactness.model_worker import ModelWorker, load_once, run_worker
+from tests.services.worker.harness import until
+from tests.services.worker.processes import catalog_process
+from tests.support.prompts import PromptGenerator
+from tests.support.servers import BackgroundSupervisor
+
+
+async def token_gaps_ms(worker: ModelWorker, prompts: list[list[int]], steps: int) -> list[float]:
+    checkpointer, held_back = worker.storage.checkpointer, []
+    with patch.object(checkpointer, "offer", held_back.append):
+        turns = [worker.submit(prompt, steps) for prompt in prompts]
+        await until(lambda: all(turn.output for turn in turns))
+    for token_range in held_back:
+        checkpointer.offer(token_range)
+    await asyncio.gather(*turns)
+    await worker.wait_idle()
+    return [(later - earlier) * 1e3 for earlier, later in pairwise(turns[-1].token_times_s)]
+
+
+async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
+    async with AsyncExitStack() as stack:
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-checkpoint-")))
+        supervisor = stack.enter_context(BackgroundSupervisor())
+        etcd, s3 = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
+        for server in (etcd, s3):
+            supervisor.start(server.spec())
+        catalog = catalog_process(etcd.endpoint, s3.service_settings).start()
+        stack.callback(catalog.stop)
+        stores = {"catalog": catalog.wait_ready().target, **s3.service_settings}
+        chunk_bytes = CHUNK_TOKENS * load_once(folder, "cpu").identity.layout.bytes_per_token
+        modes = {
+            "off": run_worker(folder),
+            "on": run_worker(folder, stores, chunk_dir=scratch / "on"),
+            "saturated": run_worker(folder, stores, chunk_dir=scratch / "full", staging_bytes=chunk_bytes * 3 // 2),
+        }
+        workers = {mode: await stack.enter_async_context(context) for mode, context in modes.items()}
+        text, gaps = PromptGenerator(folder, seed=38), defaultdict(list)
+        for _ in range(args.rounds):
+            prompts = [text.prompt(args.prompt_tokens) for _ in range(args.lanes)]
+            for mode, worker in workers.items():
+                gaps[mode].append(await token_gaps_ms(worker, prompts, args.steps))
+        return {
+            mode: {
+                "token_gap_p50_ms": spread(np.percentile(gaps[mode], 50, axis=1)),
+                "token_gap_p99_ms": spread(np.percentile(gaps[mode], 99, axis=1)),
+                "deferred_chunks": worker.storage.checkpointer.status().deferred,
+            }
+            for mode, worker in workers.items()
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--model", default=DEMO_MODEL)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--lanes", type=int, default=2)
+    parser.add_argument("--prompt-tokens", type=int, default=260)
+    parser.add_argument("--steps", type=int, default=16)
+    args = parser.parse_args()
+    folder = resolve(args.model, default_cache(), lambda *_: None)
+    write_report("checkpoint_overhead", vars(args) | asyncio.run(measure(folder, args)))
+
+
+if __name__ == "__main__":
+    main()

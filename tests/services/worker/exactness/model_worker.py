@@ -1,0 +1,233 @@
+"""A complete worker with a real model, in this process. Requests go straight to its interpreter, without a router."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from libs.continuation.chain import TAIL_TOKENS
+from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
+from libs.controller.catalog_facts import Node, Replica, ReplicaState
+from libs.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    Delta,
+    GenerationRequest,
+    Offer,
+    OfferReply,
+    Result,
+    ResultStatus,
+    Tier,
+    TokenLogprobs,
+    Usage,
+)
+from libs.controller.wire.convert import from_proto
+from libs.service.channel import open_channel
+from libs.service.grpc_server import GrpcServer
+from libs.service.transport import Transport
+from services.worker.endpoint.registration import Registration
+from services.worker.engines.native.engine import NativeEngine
+from services.worker.engines.native.factory import build_native_engine
+from services.worker.engines.native.model.load import load
+from services.worker.kv_transfer.null import NullStorage
+from services.worker.kv_transfer.storage import Storage, open_storage, storage_settings
+from services.worker.server import SERVICE
+from services.worker.settings import WorkerSettings
+from services.worker.worker import Worker
+from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
+
+TIMEOUT_S = 600.0
+MASK_MODULUS = 7
+load_once = cache(load)
+
+
+class ModularMask:
+    """The test grammar of `cli/reference.py`: a token must equal the output's length plus its sum, modulo 7."""
+
+    def __init__(self, vocab: int) -> None:
+        self._residues = torch.arange(vocab) % MASK_MODULUS
+        self._required = 0
+
+    def advance(self, token: int) -> None:
+        self._required = (self._required + 1 + token) % MASK_MODULUS
+
+    def allowed(self) -> torch.Tensor:
+        return self._residues == self._required
+
+
+class Turn:
+    """One request and the worker's responses. Awaiting a turn waits until it has completed successfully."""
+
+    reply: OfferReply
+    result: Result
+
+    def __init__(self, assignment: AssignmentId, request: GenerationRequest) -> None:
+        self.assignment = assignment
+        self.request = request
+        self.output: list[int] = []
+        self.logprobs: list[TokenLogprobs] = []
+        self.submitted_s = time.perf_counter()
+        self.token_times_s: list[float] = []
+        self.on_tokens: Callable[[], None] = lambda: None
+        self._closed = asyncio.Event()
+
+    @property
+    def tokens(self) -> list[int]:
+        """The prompt and the output. The last token has no KV cache."""
+        return [*self.request.tokens, *self.output]
+
+    @property
+    def usage(self) -> Usage:
+        return self.result.usage
+
+    def send(self, message: OfferReply | Delta | Result) -> None:
+        if isinstance(message, Delta):
+            self.output += message.tokens
+            self.logprobs += message.logprobs
+            self.token_times_s += [time.perf_counter()] * len(message.tokens)
+            self.on_tokens()
+        elif isinstance(message, Result):
+            self.result = message
+        else:
+            self.reply = message
+
+    def close(self) -> None:
+        self._closed.set()
+
+    async def status(self) -> ResultStatus:
+        assert self.reply.accepted, self.reply
+        await asyncio.wait_for(self._closed.wait(), TIMEOUT_S)
+        return self.result.status
+
+    def __await__(self):
+        status = yield from self.status().__await__()
+        assert status is ResultStatus.COMPLETED, self.result
+        return self
+
+
+class ModelWorker(Worker):
+    """A worker with helpers that play the router's part."""
+
+    engine: NativeEngine
+    storage: Storage
+    catalog: catalog_pb2_grpc.CatalogStub
+
+    def submit(self, prompt: Sequence[int], max_new_tokens: int, chain: tuple[Node, ...] = (), **fields: Any) -> Turn:
+        """Offer a request, by default for a new tenant. `fields` override those of the `GenerationRequest`."""
+        defaults = {"tenant_salt": secrets.token_hex(32), "deadline_ms": 3_600_000}
+        request = GenerationRequest(secrets.token_hex(8), "model", tuple(prompt), len(prompt), max_new_tokens)
+        turn = Turn(AssignmentId(request.request_id, 1), replace(request, **defaults | fields))
+        epoch, fingerprint = self.machine.epoch, self.engine.describe().model.fingerprint
+        candidate = Candidate("w", epoch, fingerprint, Tier.OBJECT if chain else Tier.NONE, queue_ms=float("inf"))
+        self.interpreter.offer(Offer(turn.assignment, epoch, turn.request, fingerprint, candidate, chain), 1, turn)
+        return turn
+
+    def follow_up(self, turn: Turn, message: Sequence[int], max_new_tokens: int, **options: Any) -> Turn:
+        """Offer the next turn of a conversation."""
+        return self.submit([*turn.tokens, *message], max_new_tokens, tenant_salt=turn.request.tenant_salt, **options)
+
+    async def lookup(self, turn: Turn) -> tuple[Node, ...]:
+        """Return a turn's stored chunks. Their replicas are left out, so that no restore uses a peer by accident."""
+        fingerprint, salt = self.engine.describe().model.fingerprint, turn.request.tenant_salt
+        request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
+        response = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
+        entries = [*response.entries, *([response.tail] if response.HasField("tail") else [])]
+        return tuple(replace(from_proto(Node, entry), replicas=()) for entry in entries)
+
+    async def wait_until_stored(self, turn: Turn) -> tuple[Node, ...]:
+        await self.wait_idle()
+        end = (len(turn.tokens) - 1) // TAIL_TOKENS * TAIL_TOKENS
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (chain := await self.lookup(turn)) or chain[-1].chunk.end < end:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return chain
+
+    async def only_at_peer(self, chain: Sequence[Node], peer: ModelWorker) -> tuple[Node, ...]:
+        """Wait until this worker knows `peer`, and rewrite a chain so that the peer's SSD is its only source."""
+        volume = peer.storage.volume_id
+        await until(lambda: self.storage.tiers.peers.find(volume))
+        nodes = []
+        for node in chain:
+            replicas = (
+                Replica(volume, item.group, ReplicaState.READY, item.content_id) for item in node.chunk.receipts
+            )
+            nodes.append(replace(node, chunk=replace(node.chunk, receipts=()), replicas=tuple(replicas)))
+        return tuple(nodes)
+
+    async def evict_all(self) -> None:
+        """Empty the device's prefix cache by briefly reserving all its pages."""
+        await self.wait_idle()
+        tokens = self.engine.stats().largest_group.total * self.settings.page_size
+        assignment = AssignmentId("evict", 1)
+        self.engine.reserve(assignment, GenerationRequest("evict", "", (0,), 1, tokens, tenant_salt="00" * 32))
+        self.engine.release(assignment)
+        assert self.engine.stats().evicted_pages["capacity"] > 0
+
+    async def wait_idle(self) -> None:
+        """Wait for all requests and checkpoints, and check that they leaked no pages."""
+        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
+        # A chunk that was already stored may still be pinned while it is copied to the local tiers.
+        await until(lambda: all(pages.evictable == pages.resident for pages in self.engine.stats().pages.values()))
+        self.engine.pool.check_integrity()
+        assert_no_pages_in_use(self.engine)
+
+
+@asynccontextmanager
+async def run_worker(
+    folder: Path, stores: Mapping[str, str] | None = None, *, cache_tokens: int = 12_000, **overrides: Any
+) -> AsyncIterator[ModelWorker]:
+    """Run a worker on the CPU, without warm-up.
+
+    Args:
+        folder: The model's folder.
+        stores: The settings for the catalog and the object store. Without them the worker stores no chunks.
+        cache_tokens: Size of the device's KV cache.
+        overrides: Worker settings. The RAM and SSD tiers are off unless they are set here.
+    """
+    model = load_once(folder, "cpu")
+    defaults = {
+        "served_model_name": "exactness",
+        "threads": 1,
+        "kv_cache_bytes": cache_tokens * model.identity.layout.bytes_per_token,
+        "ram_bytes": 0,
+        "chunk_dir_free": 0,
+        # A busy machine must not cause a restore to be abandoned or hedged.
+        "restore_slack_ms": 60_000,
+        "min_hedge_delay_ms": 60_000,
+    }
+    settings = WorkerSettings(**{**defaults, **(stores or {}), **overrides})
+    engine = build_native_engine(settings, folder, model, {"modular": partial(ModularMask, model.descriptor.vocab)})
+    async with AsyncExitStack() as stack:
+        channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
+        storage, registration = NullStorage(engine), FakeRegistration()
+        if stores:
+            registration = Registration(channel, settings.catalog, f"w-{secrets.token_hex(4)}")
+            storage = await open_storage(
+                storage_settings(settings),
+                engine=engine,
+                layout=model.identity.layout,
+                catalog=channel,
+                prefill=engine.prefill_costs,
+                open_peer=partial(open_channel, transport=Transport()),
+            )
+        worker = await stack.enter_async_context(ModelWorker(settings, engine, storage, registration))
+        worker.catalog = catalog_pb2_grpc.CatalogStub(channel)
+        server = GrpcServer("127.0.0.1:0", Transport())
+        server.add(worker.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE)
+        await server.start()
+        stack.push_async_callback(server.stop, 0)
+        await worker.register(server.target)
+        stack.push_async_callback(registration.deregister)
+        background = asyncio.create_task(worker.run())
+        stack.push_async_callback(asyncio.wait, [background])
+        stack.callback(background.cancel)
+        yield worker
