@@ -66,9 +66,13 @@ def test_callbacks_report_additions_and_removals() -> None:
     memory.remove(samples[1][0].key, timeout_s=1)
     hashes = [encoded.key.hash for encoded, _ in samples]
     assert events == [
-        ("added", hashes[0]), ("added", hashes[1]), ("removed", hashes[0]), ("added", hashes[2]), ("removed", hashes[2]),
+        ("added", hashes[0]),
+        ("added", hashes[1]),
+        ("removed", hashes[0]),
+        ("added", hashes[2]),
+        ("removed", hashes[2]),
         ("removed", hashes[1]),
-    ]  # fmt: skip
+    ]
 
 
 class RamMachine(RuleBasedStateMachine):
