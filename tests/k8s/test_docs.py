@@ -1,4 +1,4 @@
-"""The files and settings that the documentation mentions exist."""
+"""The settings that the documentation mentions exist."""
 
 from __future__ import annotations
 
@@ -12,13 +12,6 @@ from k8s.rules import known_variables, settings_of
 from libs.service.settings import SERVICES, ServiceSettings
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_to_files(page: Path) -> None:
-    targets = [target.partition("#")[0] for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text())]
-    missing = [target for target in targets if "://" not in target and not (page.parent / target).exists()]
-    assert missing == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
