@@ -31,7 +31,10 @@ def print_list(records: Iterable[pb.DecisionRecord]) -> None:
 
 
 def print_decision(record: pb.DecisionRecord) -> None:
-    """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates."""
+    """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates.
+
+    "load" is the time to bring the cached prefix into host memory, not a measure of how busy the worker is.
+    """
     console = _console()
     console.print(_summary(record))
     console.print("\nAttempts (measured, ms)", _attempts(record))

@@ -1,7 +1,7 @@
 """Canonical JSON: equal values serialize to identical text, so the text can be hashed.
 
-Frozen: keys are sorted by code point, separators have no spaces, and non-ASCII characters are escaped as \\uXXXX.
-Floats use Python's `repr`, so 1 and 1.0 are different values.
+Frozen (stored caches depend on it): keys are sorted by code point, separators have no spaces, and non-ASCII characters
+are escaped as \\uXXXX. Floats use Python's `repr`, so 1 and 1.0 are different values.
 """
 
 import json

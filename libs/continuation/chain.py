@@ -10,7 +10,8 @@ A node of the chain is a full chunk of 256 tokens or a tail. A tail covers the f
 last full chunk and is hashed the same way. Finding the longest stored tail takes at most 15 lookups, and at most 15
 tokens of a stored sequence need to be recomputed.
 
-Frozen: both formulas, `CHUNK_TOKENS` and `TAIL_TOKENS`. The sizes are independent of the engine's page size.
+Frozen (stored caches depend on it): both formulas, `CHUNK_TOKENS` and `TAIL_TOKENS`. The sizes are independent of the
+engine's page size.
 """
 
 from collections.abc import Iterator

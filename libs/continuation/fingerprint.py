@@ -5,7 +5,7 @@
 H is `hashing.derive`. No input depends on file names, sharding, repository revisions or library versions, so a model
 keeps its cache when it is moved, resharded or downloaded again.
 
-Frozen:
+Frozen (stored caches depend on it):
 
 - w is the raw hash H("weights", ...) over the tensors, sorted by name. Each tensor contributes its name, safetensors
   dtype, number of dimensions, each dimension, and the raw BLAKE3 hash of its little-endian bytes. The number of

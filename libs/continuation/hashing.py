@@ -5,7 +5,7 @@ its length as a u32, so ("ab", "c") and ("a", "bc") hash differently. Integers a
 their 32 raw bytes, and token ids are u32. All numbers are little-endian. Fields carry no type tag, because the domain
 and position determine the type. APIs, messages and keys write ids as lowercase hex.
 
-Frozen: the context prefix, the domain names and the field encoding.
+Frozen (stored caches depend on it): the context prefix, the domain names and the field encoding.
 """
 
 import hashlib

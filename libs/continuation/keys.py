@@ -4,7 +4,7 @@ The same text is the S3 key and the relative path in the SSD tier. Because it in
 idempotent and the catalog can be rebuilt from the bucket. The owner precedes the chunk hash, so one prefix listing
 finds all of a tenant's objects for a model.
 
-Frozen: the order and spelling of the parts.
+Frozen (stored caches depend on it): the order and spelling of the parts.
 """
 
 import re

@@ -9,7 +9,7 @@ the query in its window. A chunk without its sliding-window objects is therefore
 A node is a full chunk or a shorter tail (see `chain`). The boundary may fall inside one, for example because the last
 prompt token must be recomputed for its logits. The whole node is then fetched and its extra rows are ignored.
 
-Frozen: the group names and `Layout.json`, which are part of the model fingerprint.
+Frozen (stored caches depend on it): the group names and `Layout.json`, which are part of the model fingerprint.
 """
 
 import re

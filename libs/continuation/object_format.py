@@ -10,8 +10,9 @@ bytes, and the tensors without gaps. It holds one chunk of one layer group:
 which would change the content id. The header depends only on the metadata and the layers, so a reader validates it by
 rebuilding it and comparing bytes. This module builds the header itself so that writing need not copy the tensors.
 
-Frozen: the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors follow the safetensors library's
-order: float32, int32, then 16-bit types, and within a dtype by name as text ("k.10" precedes "k.2").
+Frozen (stored caches depend on it): the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors
+follow the safetensors library's order: float32, int32, then 16-bit types, and within a dtype by name as text ("k.10"
+precedes "k.2").
 """
 
 import json

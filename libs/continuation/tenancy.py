@@ -4,8 +4,8 @@ Every hash chain starts from the tenant's salt, so the same prompt has unrelated
 salt is derived from the tenant id and a cluster secret, so outsiders cannot compute it and API key rotation does not
 change it. The owner id is a short one-way hash of the salt, which is safe to show in keys and logs.
 
-Frozen: the salt is the keyed BLAKE3-256 of the tenant id's UTF-8 bytes, without normalization. The owner id is the
-first 16 bytes of `derive("owner", salt)`.
+Frozen (stored caches depend on it): the salt is the keyed BLAKE3-256 of the tenant id's UTF-8 bytes, without
+normalization. The owner id is the first 16 bytes of `derive("owner", salt)`.
 """
 
 from blake3 import blake3

@@ -2,6 +2,9 @@
 
 A *writer* is one pooled tunnel, and to *bind* is to open a route (one request) on it. The *publication guard* is the
 set of locks that `TunnelPool` holds while it adds a writer or commits a new generation of writers.
+
+A *generation* is a set of writers that replaces the previous set in one step; it is unrelated to generating tokens.
+The *floor* is the number of writers that an endpoint should have.
 """
 
 from __future__ import annotations

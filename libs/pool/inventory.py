@@ -8,6 +8,9 @@ A writer's *contour* is its lifecycle state, and it only moves forward:
 
 `TRANSITIONS` lists every allowed change. *Coverage* is the number of writers that can accept a route, counted per cell
 (a model in a zone), per cell and address family, and per endpoint. Times are the caller's monotonic seconds.
+
+A *generation* is a set of writers that replaces the previous set in one step; it is unrelated to generating tokens.
+A writer is *published* when it is added to the inventory.
 """
 
 from __future__ import annotations

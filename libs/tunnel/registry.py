@@ -121,7 +121,7 @@ class Registry:
         """Allocate a route id on the dialing side. Ids increase and are never reused."""
         return next(self._conn_ids)
 
-    def lease(self) -> Permit:
+    def reserve_permit(self) -> Permit:
         """Reserve the permit for a new route. Raises TooManyRoutesError at the limit."""
         if self._cleaner is None:
             raise RuntimeError("the registry is not entered: use it as an async context manager")
@@ -167,7 +167,7 @@ class Registry:
         """Unregister a tunnel and end all of its routes with `closed`. Idempotent."""
         self.tunnels.pop(entry.tunnel_id, None)
         for route in list(entry.routes.values()):
-            self.drop(entry, route, closed, True, now)
+            self.drop(entry, route, closed, keep_inbound=True, now=now)
 
     async def _run_cleanup(self) -> None:
         while True:

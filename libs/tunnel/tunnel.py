@@ -275,7 +275,7 @@ class Tunnel:
             self.writer.ack(self._reader.sequence.take_ack)
 
     def _new_route(self, conn_id: int) -> Route:
-        permit = self._registry.lease()
+        permit = self._registry.reserve_permit()
         limit = payload_limit(self.config.max_frame_bytes)
         return Route(conn_id, self, self.config.route, self._handlers.merge, limit, permit)
 

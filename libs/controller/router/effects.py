@@ -1,4 +1,8 @@
-"""Outputs of `RouterMachine`, and the decision records they carry. The interpreter applies them in order."""
+"""Outputs of `RouterMachine`, and the decision records they carry. The interpreter applies them in order.
+
+The *interpreter* does the machine's I/O (`services/router/interpreter.py`). An *origin* is its id for one submission of
+a request. An *offer* asks a worker to run one attempt, and the worker may decline it.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A demand asks a volume to fetch a chunk, and it expires with its lease. A removal asks a volume to delete its copy of a
 chunk; garbage collection writes it, and it stays until the worker confirms it. `Demands` changes these records, and
-`DemandWatcher` streams them to workers.
+`DemandWatcher` streams them to workers as *maps*: snapshots of one volume's demands and removals.
 """
 
 from __future__ import annotations
@@ -135,8 +135,8 @@ class DemandWatcher:
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
         self._etcd = etcd
         self._keys = keys
-        self._demands = _VolumeIndex(keys, keys.demands, volume_part=3)
-        self._removals = _VolumeIndex(keys, keys.removals(), volume_part=1)
+        self._demands = _VolumeIndex(keys, keys.demands, volume_part=3)  # demands/fingerprint/hash/volume
+        self._removals = _VolumeIndex(keys, keys.removals(), volume_part=1)  # removals/volume/fingerprint/hash
         self._versions: dict[str, int] = {}  # Counts the changes of each volume.
         self._changed = asyncio.Condition()
         self._closed = False

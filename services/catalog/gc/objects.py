@@ -3,6 +3,8 @@
 An object is deleted only through a garbage record in etcd, which keeps a concurrent Publish from referring to it (see
 `facts/garbage.py`). Removing a chunk writes such a record, `record_orphans` writes one for objects that were never
 published, and `delete_due_objects` acts on both. Each phase yields after every page of its listing.
+
+A `since_ms` of 0 skips the grace period. `run.reached` only marks a point at which crash tests kill the process.
 """
 
 from __future__ import annotations

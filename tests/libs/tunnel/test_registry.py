@@ -29,7 +29,7 @@ class FakeTunnel:
 
 def lease(registry: Registry, entry: TunnelEntry, conn_id: int | None = None) -> Route:
     number = registry.next_conn_id() if conn_id is None else conn_id
-    permit = registry.lease()
+    permit = registry.reserve_permit()
     return Route(number, FakeTunnel(entry), ChannelLimits(), never_merge, 1000, permit)  # type: ignore[arg-type]
 
 
@@ -173,12 +173,12 @@ async def test_connection_limit_leaves_headroom_for_cleanup() -> None:
                 registry.drop(entry, route, DONE, False, 0.0)
             assert registry.snapshot().permits == 4
             with pytest.raises(TooManyRoutesError):
-                registry.lease()
+                registry.reserve_permit()
         await registry.wait_idle(TIMEOUT_S)
         for _ in range(2):
             registry.bind(entry, lease(registry, entry))
         with pytest.raises(TooManyRoutesError):
-            registry.lease()
+            registry.reserve_permit()
         registry.detach(entry, DONE, 0.0)
         assert registry.counters.too_many_routes == 2
 
@@ -196,7 +196,7 @@ async def test_exit_completes_pending_cleanups() -> None:
     usage = registry.snapshot()
     assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
     with pytest.raises(RuntimeError):
-        registry.lease()
+        registry.reserve_permit()
 
 
 def test_permit_release_is_idempotent() -> None:

@@ -231,7 +231,7 @@ class Simulation:
             return None
         writer = candidates[0].writer
         tunnel = self.tunnels[writer]
-        permit = self.registry.lease()
+        permit = self.registry.reserve_permit()
         route = Route(self.registry.next_conn_id(), tunnel, LIMITS, merge, 4096, permit)  # type: ignore[arg-type]
         self.registry.bind(tunnel.entry, route)
         session = Session(route, tunnel)
