@@ -204,7 +204,7 @@ class AssignmentState:
 
 
 # Stands in for the tunnel id of a cancel, which applies to offers on every tunnel.
-_ANY_TUNNEL = -1
+_ANY_TUNNEL = None
 
 _WAITING = frozenset({Phase.RESERVING, Phase.RESTORING, Phase.QUEUED})
 # In these phases the assignment sends no more messages, and late engine events are expected.
@@ -232,7 +232,7 @@ class WorkerMachine:
         self._assignments: dict[AssignmentId, AssignmentState] = {}
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
-        self._attempts: dict[tuple[str, int], int] = {}
+        self._attempts: dict[tuple[str, int | None], int] = {}
         self._cancelled_by_drain = 0
         self._drained_emitted = False
         self._effects: list[WorkerEffect] = []
@@ -411,7 +411,7 @@ class WorkerMachine:
             if (state.phase, Trigger.CANCEL) in TABLE:
                 self._cancel(state, Trigger.CANCEL, event, "superseded by a later attempt")
 
-    def _remember_attempt(self, assignment: AssignmentId, tunnel: int) -> None:
+    def _remember_attempt(self, assignment: AssignmentId, tunnel: int | None) -> None:
         key = (assignment.request_id, tunnel)
         self._attempts[key] = max(self._attempts.pop(key, 0), assignment.attempt)
         while len(self._attempts) > self.knobs.attempts_remembered:

@@ -332,11 +332,12 @@ def test_attempt_history_is_bounded() -> None:
     assert len(driver.machine._attempts) == 10
 
 
-def test_another_router_can_reuse_an_attempt_number_after_quiescence() -> None:
+@pytest.mark.parametrize("first_tunnel", [1, -1], ids=["router", "direct call"])
+def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunnel: int) -> None:
     driver = Driver()
-    driver.offer(make_offer())
+    driver.offer(make_offer(), tunnel=first_tunnel)
     driver.feed(events.ReservationMade(ASSIGNMENT, 0))
-    driver.feed(events.TunnelLost(1))
+    driver.feed(events.TunnelLost(first_tunnel))
     assert declined(driver.offer(make_offer(), tunnel=2)).reason is DeclineReason.DUPLICATE
     driver.feed(events.Quiesced(ASSIGNMENT))
     assert [type(effect) for effect in driver.offer(make_offer(), tunnel=3)] == [effects.Reserve]
