@@ -1,4 +1,7 @@
-"""Run `segue demo`: start a temporary cluster, play a scenario on it, and report the results."""
+"""Run `segue demo`: start a temporary cluster, play a scenario on it, and report the results.
+
+With `echo`, the workers repeat the prompt instead of running a model.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Plots of simulation results: TTFT distributions and worker timelines."""
+"""Plots of simulation results: TTFT distributions and worker timelines.
+
+A *lane* is a slot for one sequence in a worker's batch.
+"""
 
 from __future__ import annotations
 

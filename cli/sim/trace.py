@@ -12,7 +12,7 @@ from rich.table import Table
 
 from cli.output import bar, print_json
 from cli.sim import outputs
-from libs.simulation.traces.comparison import Cell, Grid, compare
+from libs.simulation.traces.comparison import Grid, GridResult, compare
 from libs.simulation.traces.costs import ReportError, TierSet
 from libs.simulation.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
 from libs.simulation.traces.replay import PolicyName, Summary
@@ -75,12 +75,12 @@ def trace(
         raise typer.Exit(2) from failure
     with bar(as_json) as progress:
         task = progress.add_task("replays", total=None, note="")
-        cells = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
+        results = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
     hit_rates = {name: untimed_hit_rate(requests, name, workers) for name in UNTIMED_POLICIES}
     if as_json:
-        print_json(_to_json(path.name, cells, hit_rates))
+        print_json(_to_json(path.name, results, hit_rates))
     else:
-        _print_tables(cells, hit_rates)
+        _print_tables(results, hit_rates)
     if plot is not None:
         from cli.sim.trace_plot import plot_trace  # Importing matplotlib is slow.
 
@@ -93,17 +93,17 @@ def _resolve(file: str) -> Path:
     return bundled if file == path.name and not path.exists() and bundled.exists() else path
 
 
-def _to_json(name: str, cells: Sequence[Cell], hit_rates: Mapping[str, HitRate]) -> dict[str, object]:
+def _to_json(name: str, results: Sequence[GridResult], hit_rates: Mapping[str, HitRate]) -> dict[str, object]:
     return {
         "trace": name,
         "cells": [
             {
-                "tiers": cell.tiers.value,
-                "load": cell.load,
-                "error": cell.error.value,
-                "policies": {policy: _summary_to_json(summary) for policy, summary in cell.policies.items()},
+                "tiers": result.tiers.value,
+                "load": result.load,
+                "error": result.error.value,
+                "policies": {policy: _summary_to_json(summary) for policy, summary in result.policies.items()},
             }
-            for cell in cells
+            for result in results
         ],
         "untimed": {
             policy: {"hit_rate": round(result.hit_rate, 4), "max_over_mean_work": round(result.max_over_mean_work, 4)}
@@ -123,19 +123,19 @@ def _summary_to_json(summary: Summary) -> dict[str, object]:
     }
 
 
-def _print_tables(cells: Sequence[Cell], hit_rates: Mapping[str, HitRate]) -> None:
+def _print_tables(results: Sequence[GridResult], hit_rates: Mapping[str, HitRate]) -> None:
     console = Console(highlight=False)
-    for cell in cells:
+    for result in results:
         table = Table("policy", box=None, header_style="bold")
         for heading in ("mean", "p50", "p90", "p99", "hits", "max/mean busy"):
             table.add_column(heading, justify="right", overflow="fold")
-        for policy, summary in cell.policies.items():
+        for policy, summary in result.policies.items():
             times = [f"{value:,.0f}" for value in (summary.mean, summary.p50, summary.p90, summary.p99)]
             hits = sum(summary.hit_by_tier.values())
             table.add_row(policy.value, *times, f"{hits:.1%}", f"{summary.max_over_mean_busy:.2f}")
-        console.print(f"TTFT in ms: tiers {cell.tiers.value}, load {cell.load}, report error {cell.error.value}")
+        console.print(f"TTFT in ms: tiers {result.tiers.value}, load {result.load}, report error {result.error.value}")
         console.print(table, "")
     table = Table("policy", "block hit rate", "max/mean work", box=None, header_style="bold")
-    for name, result in hit_rates.items():
-        table.add_row(name, f"{result.hit_rate:.3f}", f"{result.max_over_mean_work:.2f}")
+    for name, untimed in hit_rates.items():
+        table.add_row(name, f"{untimed.hit_rate:.3f}", f"{untimed.max_over_mean_work:.2f}")
     console.print("Untimed replay with one cache tier", table)

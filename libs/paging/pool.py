@@ -135,7 +135,7 @@ class PagePool:
     def plan_restore(self, assignment: AssignmentId, chunks: Sequence[Node]) -> tuple[ChunkPages, ...]:
         """Return the pages to fill so that prefill can start after the last chunk.
 
-        If a chunk proves unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.
+        If a chunk is unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.
         """
         with self._lock:
             return self._restores.plan(self._reservation(assignment), chunks)

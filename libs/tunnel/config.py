@@ -1,4 +1,7 @@
-"""Limits and timeouts of a tunnel. Sizes are in bytes and times in seconds."""
+"""Limits and timeouts of a tunnel. Sizes are in bytes and times in seconds.
+
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+"""
 
 from dataclasses import dataclass, field
 

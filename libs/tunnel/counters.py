@@ -1,4 +1,7 @@
-"""Statistics of tunnel traffic, which the services export to Prometheus."""
+"""Statistics of tunnel traffic, which the services export to Prometheus.
+
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field

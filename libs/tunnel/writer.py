@@ -5,6 +5,8 @@ with load. Data and close frames wait for the send window; acknowledgements, pin
 
 If the queue is full, `Route.post` leaves payloads in the route's own buffer, its *backlog*. Once the queue is empty,
 the writer drains the backlogs round-robin. A route's close is always sent after its queued data.
+
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
 """
 
 import asyncio

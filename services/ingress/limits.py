@@ -107,7 +107,7 @@ class PromptMeter:
     """Count one prompt's tokens as they are produced, to stop tokenizing once the prompt cannot be served."""
 
     max_context: int
-    param: str
+    param: str  # The request field to name in an error, such as "messages".
     memory: Reservation
     tokens: int = 0
 

@@ -66,7 +66,7 @@ class Attempt:
 
 
 def _tier_used(planned: Tier, usage: Usage) -> Tier:
-    """The farthest tier that supplied cached tokens. A planned restore may fail, fall back or prove unnecessary."""
+    """The farthest tier that supplied cached tokens. A planned restore may fail, fall back or be unnecessary."""
     if not usage.cached_tokens:
         return Tier.NONE
     on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU

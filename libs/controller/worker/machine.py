@@ -401,7 +401,7 @@ class WorkerMachine:
         return None
 
     def _supersede(self, assignment: AssignmentId, event: OfferReceived) -> None:
-        """Cancel earlier attempts of the request. A new attempt proves that the router abandoned them."""
+        """Cancel earlier attempts of the request. A new attempt means that the router abandoned them."""
         earlier = [
             state
             for known, state in self._assignments.items()

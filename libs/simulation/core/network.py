@@ -1,6 +1,8 @@
 """The simulated network: directed links that can delay, reorder and duplicate messages, and the tunnels over them.
 
 Tunnel messages pass through the production codec. Nothing here is random: all misbehaviour comes from scheduled faults.
+
+An *incarnation* is one run of a simulated process, from its start to its crash.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The input of one simulation: a cluster, its requests and its faults. Equal schedules produce identical runs.
 
 Times are logical milliseconds from the start of the run. Routers are named r0, r1 and so on.
+
+A *lane* is a slot for one sequence in a worker's batch.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class FaultKind(Enum):
     STRAY_PLAN = "stray-plan"  # Its last plan is delivered again.
     STRAY_CANCEL = "stray-cancel"  # A cancel and a deadline arrive for another submission of a live request id.
     BAD_ROUTER_MESSAGE = "bad-router-message"  # It receives message `n` of `faults.bad_messages`.
-    WAKE = "wake"  # It is told of `n` free slots that may not exist.
+    WAKE = "wake"  # It is notified of `n` free slots that may not exist.
 
     # On the worker `target`.
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.

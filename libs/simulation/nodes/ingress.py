@@ -37,8 +37,8 @@ class _Stream:
     """One submission of a request to one router process."""
 
     router: RouterNode
-    incarnation: int
-    origin: int
+    incarnation: int  # The router's start count, so that a restarted router ignores this stream.
+    origin: int  # Distinguishes submissions that have the same request id.
 
 
 @dataclass(slots=True, eq=False)

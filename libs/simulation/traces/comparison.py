@@ -1,4 +1,8 @@
-"""Replay a trace for every combination of tier set, load, report error, policy and seed, using all cores."""
+"""Replay a trace for every combination of tier set, load, report error, policy and seed, using all cores.
+
+*Load* is the share of the workers' capacity that round robin would use. *Report error* is how the costs in workers'
+heartbeats deviate from their true costs.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class Grid:
 
 
 @dataclass(frozen=True)
-class Cell:
+class GridResult:
     """The result for one tier set, load and report error: each policy's median over the seeds."""
 
     tiers: TierSet
@@ -44,7 +48,7 @@ def warmup_requests(error: ReportError, requests: int) -> int:
     return int(_WARMUP_SHARE * requests) if error is ReportError.PERSISTENT else 0
 
 
-def compare(requests: Sequence[TraceRequest], grid: Grid, on_progress: Callable[[int, int], None]) -> list[Cell]:
+def compare(requests: Sequence[TraceRequest], grid: Grid, on_progress: Callable[[int, int], None]) -> list[GridResult]:
     """Run the whole grid. `on_progress` receives the number of finished replays and their total."""
     runs: dict[tuple[TierSet, float, ReportError, PolicyName], list[Future[Summary]]] = {}
     with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
@@ -64,7 +68,7 @@ def compare(requests: Sequence[TraceRequest], grid: Grid, on_progress: Callable[
             on_progress(done, len(pending))
     medians = {key: _median([future.result() for future in futures]) for key, futures in runs.items()}
     return [
-        Cell(tiers, load, error, {policy: medians[tiers, load, error, policy] for policy in grid.policies})
+        GridResult(tiers, load, error, {policy: medians[tiers, load, error, policy] for policy in grid.policies})
         for tiers, load, error in product(grid.tiers, grid.loads, grid.errors)
     ]
 

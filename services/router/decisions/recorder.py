@@ -13,7 +13,7 @@ log = get_logger(__name__)
 
 
 class DecisionRecorder:
-    """Handles the router machine's `RecordDecision` effects. `newest` keeps the last `max_kept` for inspection."""
+    """Handles the router machine's `RecordDecision` effects. `newest` keeps the last `max_kept` for tests."""
 
     def __init__(self, max_kept: int, metrics: RouterMetrics, writer: DecisionWriter) -> None:
         self.newest: deque[Decision] = deque(maxlen=max_kept)

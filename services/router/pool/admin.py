@@ -1,4 +1,7 @@
-"""The router's operator RPCs for its pool of tunnels to workers."""
+"""The router's operator RPCs for its pool of tunnels to workers.
+
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns."""
+"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns.
+
+A *writer* is one tunnel to a worker, its *contour* is its state (Warm, Active or Draining), and a *route* is one
+request on it. A *cell* is one model in one zone, a *family* is IPv4 or IPv6, and an endpoint's *floor* is its target
+number of writers.
+"""
 
 from __future__ import annotations
 

@@ -257,7 +257,7 @@ class KVConnector(Protocol):
         """List what must be loaded so that prefill can start at the end of the last chunk.
 
         The restore manager calls this between `reserve` and `submit`, with `Reservation.chunks_to_restore`. If a
-        chunk proves unavailable it calls again with fewer chunks, because a sliding window then needs earlier
+        chunk is unavailable it calls again with fewer chunks, because a sliding window then needs earlier
         tokens. The new plan replaces the old one and omits what is already loaded.
         """
         ...

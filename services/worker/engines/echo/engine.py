@@ -1,4 +1,7 @@
-"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass."""
+"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass.
+
+A *lane* is a slot for one sequence in a worker's batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors."""
+"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors.
+
+A *lane* is a slot for one sequence in a worker's batch.
+"""
 
 from __future__ import annotations
 

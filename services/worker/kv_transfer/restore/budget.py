@@ -3,6 +3,8 @@
 The guarantee is that restoring, and then prefilling whatever was not restored, takes at most a fixed *slack* longer
 than prefilling everything. A restore therefore starts with the slack as its time limit. Each position that it reaches
 extends the limit by the prefill time saved, provided that prefill could resume from there.
+
+Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
 
 from __future__ import annotations

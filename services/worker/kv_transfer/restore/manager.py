@@ -56,7 +56,7 @@ class _Restore:
 
 
 class RestoreManager:
-    """Runs one task per restore. `engine` says what to load, and `restorer` fetches and loads one plan."""
+    """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan."""
 
     def __init__(self, engine: KVConnector, restorer: Restorer) -> None:
         self._engine = engine

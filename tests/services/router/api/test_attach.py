@@ -144,7 +144,7 @@ async def test_other_duplicate_ids_are_rejected() -> None:
         submitted = request()
         stream = await harness.ingress.submit(submitted)
         job = await harness.worker.next()
-        foreign = request(request_id=submitted.request_id, tenant="somebody else")
+        foreign = request(request_id=submitted.request_id, tenant="other-tenant")
         for copy in (await harness.ingress.submit(submitted), await other.submit(foreign)):
             end = await copy.end()
             assert isinstance(end, ErrorDelivery) and end.code is StatusCode.ALREADY_EXISTS

@@ -78,7 +78,7 @@ async def test_evicted_prefix_triggers_a_lookup() -> None:
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.OBJECT and len(harness.catalog.lookups) == 1
         job.run()
-        assert (await stream.completed(2)).served.attempts == 2, "the boundary that proved gone is not tried again"
+        assert (await stream.completed(2)).served.attempts == 2, "the missing prefix is not tried again"
 
 
 async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:

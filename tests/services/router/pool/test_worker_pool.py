@@ -238,7 +238,7 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
 async def test_draining_an_unknown_endpoint_is_an_error() -> None:
     async with running(None) as harness:
         for message in (
-            router_pb2.DrainEndpointRequest(worker="nobody"),
+            router_pb2.DrainEndpointRequest(worker="unknown"),
             router_pb2.DrainEndpointRequest(worker="w0", address="192.0.2.1:1"),
             router_pb2.DrainEndpointRequest(),
         ):

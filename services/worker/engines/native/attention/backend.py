@@ -64,15 +64,15 @@ def paged_attention(
     rows = query[0].transpose(0, 1)  # [T, heads, head_dim]
     heads = rows.shape[1]
     outputs: list[Tensor] = []
-    for block in group.decodes:
-        count = block.end - block.start
+    for batch in group.decodes:
+        count = batch.end - batch.start
         # Treating the query heads of one KV head as a sequence of queries avoids repeating the keys and values.
-        queries = rows[block.start : block.end].reshape(count, kv_heads, heads // kv_heads, dim)
+        queries = rows[batch.start : batch.end].reshape(count, kv_heads, heads // kv_heads, dim)
         attended = scaled_dot_product_attention(
             queries,
-            keys.index_select(0, block.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
-            values.index_select(0, block.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
-            attn_mask=block.bias,
+            keys.index_select(0, batch.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
+            values.index_select(0, batch.pages).view(count, -1, kv_heads, dim).transpose(1, 2),
+            attn_mask=batch.bias,
             scale=scaling,
         )
         outputs.append(attended.reshape(count, heads, dim))

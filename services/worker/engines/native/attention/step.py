@@ -15,13 +15,13 @@ from torch import Tensor
 
 from libs.continuation.layout import LayerGroup, Layout
 
-# Decoding sequences share a block up to this much padding, which costs less than another kernel launch.
+# Decoding sequences share a batch up to this much padding, which costs less than another kernel launch.
 _MAX_PADDING_RATIO = 1.25
 _PADDING_FREE_PAGES = 4
 
 
 @dataclass(frozen=True, slots=True)
-class AttentionBlock:
+class AttentionBatch:
     """Rows [start, end) that share one attention call: several decoding sequences, or part of one prompt.
 
     Attributes:
@@ -40,8 +40,8 @@ class GroupStep:
     """One layer group's metadata. `slots`, int64 `[T]`, is `page * page_size + offset` for each row's key and value."""
 
     slots: Tensor
-    decodes: tuple[AttentionBlock, ...]
-    prefills: tuple[AttentionBlock, ...]
+    decodes: tuple[AttentionBatch, ...]
+    prefills: tuple[AttentionBatch, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class PageTables:
 
 
 def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[Span], dtype: torch.dtype) -> Step:
-    """Pack a batch. `decodes` have one token each and must be sorted by descending position."""
+    """Pack a step. `decodes` have one token each and must be sorted by descending position."""
     spans = [*decodes, *prefills]
     tokens = [token for span in spans for token in span.tokens]
     positions = [span.start + offset for span in spans for offset in range(len(span.tokens))]
@@ -116,8 +116,8 @@ def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[S
     groups = tuple(
         GroupStep(
             slots=table[lane_tensor, table_indices] * tables.page_size + offsets,
-            decodes=_decode_blocks(group, table, tables.page_size, decodes, lane_tensor, position_tensor, dtype),
-            prefills=_prefill_blocks(group, table, tables.page_size, len(decodes), prefills, position_tensor, dtype),
+            decodes=_decode_batches(group, table, tables.page_size, decodes, lane_tensor, position_tensor, dtype),
+            prefills=_prefill_batches(group, table, tables.page_size, len(decodes), prefills, position_tensor, dtype),
         )
         for group, table in zip(tables.layout.groups, tables.tables, strict=True)
     )
@@ -135,7 +135,7 @@ def first_page(group: LayerGroup, position: int, page_size: int) -> int:
     return 0 if group.window is None else max(0, position - group.window + 1) // page_size
 
 
-def _decode_blocks(
+def _decode_batches(
     group: LayerGroup,
     table: Tensor,
     page_size: int,
@@ -143,11 +143,11 @@ def _decode_blocks(
     lanes: Tensor,
     positions: Tensor,
     dtype: torch.dtype,
-) -> tuple[AttentionBlock, ...]:
-    """Group decoding sequences of similar length, and pad each block to its longest context."""
+) -> tuple[AttentionBatch, ...]:
+    """Group decoding sequences of similar length, and pad each batch to its longest context."""
     first_pages = [first_page(group, span.start, page_size) for span in decodes]
     widths = [span.start // page_size - first + 1 for span, first in zip(decodes, first_pages, strict=True)]
-    blocks: list[AttentionBlock] = []
+    batches: list[AttentionBatch] = []
     start = 0
     while start < len(decodes):
         end = start + 1
@@ -164,12 +164,12 @@ def _decode_blocks(
         pages = table[lanes[start:end].unsqueeze(1), torch.minimum(columns, query // page_size)]
         key_positions = first * page_size + torch.arange(width * page_size, device=table.device)
         bias = _bias(key_positions, query, group.window, dtype)
-        blocks.append(AttentionBlock(start, end, pages.reshape(-1), bias[:, None, None, :]))
+        batches.append(AttentionBatch(start, end, pages.reshape(-1), bias[:, None, None, :]))
         start = end
-    return tuple(blocks)
+    return tuple(batches)
 
 
-def _prefill_blocks(
+def _prefill_batches(
     group: LayerGroup,
     table: Tensor,
     page_size: int,
@@ -177,18 +177,18 @@ def _prefill_blocks(
     prefills: Sequence[Span],
     positions: Tensor,
     dtype: torch.dtype,
-) -> tuple[AttentionBlock, ...]:
-    """Build one block for each prompt. The first prompt starts at `row`."""
-    blocks: list[AttentionBlock] = []
+) -> tuple[AttentionBatch, ...]:
+    """Build one batch for each prompt. The first prompt starts at `row`."""
+    batches: list[AttentionBatch] = []
     for span in prefills:
         end = row + len(span.tokens)
         first = first_page(group, span.start, page_size)
         last = (span.start + len(span.tokens) - 1) // page_size
         key_positions = torch.arange(first * page_size, (last + 1) * page_size, device=table.device)
         bias = _bias(key_positions.unsqueeze(0), positions[row:end].unsqueeze(1), group.window, dtype)
-        blocks.append(AttentionBlock(row, end, table[span.lane, first : last + 1], bias[None, None]))
+        batches.append(AttentionBatch(row, end, table[span.lane, first : last + 1], bias[None, None]))
         row = end
-    return tuple(blocks)
+    return tuple(batches)
 
 
 def _bias(key_positions: Tensor, query_positions: Tensor, window: int | None, dtype: torch.dtype) -> Tensor:

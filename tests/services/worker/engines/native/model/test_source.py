@@ -90,7 +90,7 @@ def test_offline_mode_suggests_a_local_folder(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     with pytest.raises(HubUnreachableError, match="pass a local model folder"):
-        resolve("nobody/nothing-here", tmp_path, check_progress)
+        resolve("unknown/missing-model", tmp_path, check_progress)
 
 
 def test_an_invalid_gguf_file_leaves_nothing_in_the_cache(tmp_path: Path) -> None:

@@ -224,7 +224,7 @@ def test_windowed_pages_may_be_reused_while_the_job_runs(tiny: ModelPair, harnes
     assert 4 <= decode_uploads <= 8, "one upload per new page, none for the other decodes"
 
 
-def test_prefill_starts_where_the_page_tables_say(tiny: ModelPair, harness: Harness) -> None:
+def test_prefill_starts_at_the_page_tables_position(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(300, seed=8)
     tables = harness.tables(400)
     harness.run(harness.job("first", prompt, 1, pages=tables))
