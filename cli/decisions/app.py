@@ -144,6 +144,8 @@ def replay_decisions(
     filters = _Filter("", since, until, worker, reason, model)
     if replay_all == bool(request):
         raise typer.BadParameter("pass either a request id or --all")
+    if replay_all and plan:
+        raise typer.BadParameter("--plan requires a request id")
     if not replay_all and filters != _Filter("", "", "", "", "", ""):
         raise typer.BadParameter("filters require --all")
     total = 0

@@ -104,7 +104,7 @@ async def test_replay_reports_differences_and_skipped_records(cli: Cli, catalog:
 
 async def test_usage_and_connection_errors_are_explained() -> None:
     cli = Cli("127.0.0.1:1")
-    for arguments in ("replay", "replay r0 --all", "replay r0 --since 1h"):
+    for arguments in ("replay", "replay r0 --all", "replay r0 --since 1h", "replay --all --plan 1"):
         await cli.text(arguments, exit_code=2)
     assert "one of completed, declined" in await cli.text("list --reason nonsense", exit_code=1)
     assert "is not a time" in await cli.text("list --since nonsense", exit_code=1)
