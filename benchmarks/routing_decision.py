@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from benchmarks.support.report import spread, write_report
 from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
+from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.protocol import (
     DecodeCost,
@@ -65,11 +65,11 @@ class Scenario:
         return (time.thread_time() - started_s) * 1e3 / len(self._prompts)
 
 
-def _catalog_entries(chain: chains.Chain, volumes: Sequence[str]) -> tuple[Node, ...]:
+def _catalog_entries(chain: chains.Chain, volumes: Sequence[str]) -> tuple[ChunkEntry, ...]:
     replicas = tuple(Replica(volume, GROUP.name, ReplicaState.READY, "c") for volume in volumes)
     receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * chains.CHUNK_TOKENS, "c"),)
     return tuple(
-        Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
+        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
         for chunk in chain.chunks
     )
 

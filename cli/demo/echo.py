@@ -16,7 +16,7 @@ from cli.demo.report import Report
 from cli.demo.scenario import Narrator, demo_text, stream_through_kill
 from cli.embedded.cluster import Cluster
 
-ECHO_WORKER_SETTINGS = {"max_control_tasks": "4"}
+ECHO_WORKER_SETTINGS = {"max_requests": "4"}
 """Workers accept so few requests at a time that they have to decline part of the burst."""
 _BURST_REQUESTS = 24
 _REPLY_TOKENS = 24

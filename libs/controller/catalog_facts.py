@@ -1,7 +1,7 @@
 """Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
 A record in the catalog is called a fact. A chunk's fact only ever gains layer groups, while its SSD replicas come and
-go, so `Node` keeps the two apart.
+go, so `ChunkEntry` keeps the two apart.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ChunkEntry:
     """One link of a prefix's hash chain: a chunk and its ready replicas (`ChunkEntry` in the proto)."""
 
     chunk: Chunk

@@ -53,14 +53,14 @@ class WorkerKnobs:
     """Parameters of the worker state machine.
 
     Attributes:
-        max_control_tasks: Concurrent assignments. Further offers are declined with QUEUE_FULL.
+        max_requests: Concurrent assignments. Further offers are declined with QUEUE_FULL.
         queue_margin_ratio: An offer is declined with QUEUE_LONGER if the real queue exceeds the router's prediction
             by more than this fraction and also by more than `queue_margin_ms`.
         queue_margin_ms: The absolute part of that margin.
         attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
     """
 
-    max_control_tasks: int = 64
+    max_requests: int = 64
     queue_margin_ratio: float = 0.5
     queue_margin_ms: float = 200.0
     attempts_remembered: int = 8_192

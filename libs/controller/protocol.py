@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 
 
 class Tier(IntEnum):
@@ -220,7 +220,7 @@ class RankedCandidate:
     """
 
     candidate: Candidate
-    chain: tuple[Node, ...] = ()
+    chain: tuple[ChunkEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +243,7 @@ class Offer:
     request: GenerationRequest
     fingerprint: str
     candidate: Candidate
-    chain: tuple[Node, ...] = ()
+    chain: tuple[ChunkEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ An admitted request never runs out of pages, so there is no preemption. Sliding 
 A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
 The branch therefore reserves *replacement* pages and hands them to the running request.
 
-A *chunk* is the unit of KV cache in storage, and a `Node` is its catalog entry. A *layer group* is a set of layers with
+A *chunk* is the unit of KV cache in storage, and a `ChunkEntry` is its catalog entry. A *layer group* is a set of layers with
 the same attention window, and has its own pages.
 """
 
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from libs.continuation.chain import node_hash
 from libs.continuation.errors import IdentityError
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId
 from libs.paging.accounting import PageAccounting
 from libs.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
@@ -45,7 +45,7 @@ class AllocationRequest:
     tokens: tuple[int, ...]
     max_new_tokens: int
     min_cached_tokens: int = 0
-    chain: tuple[Node, ...] = ()
+    chain: tuple[ChunkEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Allocation:
     """The length of an admitted request's cached prefix, and the stored chunks that would extend it."""
 
     cached_tokens: int
-    chunks_to_restore: tuple[Node, ...]
+    chunks_to_restore: tuple[ChunkEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Admission:
 
     def _choose_restore(
         self, request: AllocationRequest, chunk_hashes: Sequence[str], match: Match | None
-    ) -> tuple[Match | None, tuple[Node, ...]]:
+    ) -> tuple[Match | None, tuple[ChunkEntry, ...]]:
         """Return the cached prefix to start from, and the chunks to restore after it.
 
         A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
@@ -330,7 +330,7 @@ def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
     return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
-def _chain_matches(chain: Sequence[Node], tokens: Sequence[int]) -> bool:
+def _chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
     """Return whether the chunks are consecutive and their hashes match the prompt."""
     position, parent = chain[0].chunk.start, chain[0].chunk.parent
     for node in chain:

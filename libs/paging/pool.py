@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from libs.continuation.chain import TAIL_TOKENS, chunks_after, node_hash
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, Pages
 from libs.paging.accounting import PageAccounting
 from libs.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
@@ -132,7 +132,7 @@ class PagePool:
 
     # --- Restore ---
 
-    def plan_restore(self, assignment: AssignmentId, chunks: Sequence[Node]) -> tuple[ChunkPages, ...]:
+    def plan_restore(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
         """Return the pages to fill so that prefill can start after the last chunk.
 
         If a chunk is unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.paging.accounting import PageAccounting
 from libs.paging.allocator import PageState, pop_lowest
 from libs.paging.errors import PageStateError
@@ -26,7 +26,7 @@ class RestoreTracker:
         self._accounting = accounting
         self._sizes = accounting.sizes
 
-    def plan(self, reservation: Reservation, chunks: Sequence[Node]) -> tuple[ChunkPages, ...]:
+    def plan(self, reservation: Reservation, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
         """Choose the destination pages of each chunk and mark them as loading. This replaces any earlier plan."""
         route, sizes, end = reservation.route, self._sizes, chunks[-1].chunk.end
         if route.end % sizes.page:

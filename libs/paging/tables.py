@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +48,6 @@ class ChunkPages:
         groups: The destination pages. A layer group that needs nothing from this chunk is absent.
     """
 
-    node: Node
+    node: ChunkEntry
     tokens: tuple[int, ...]
     groups: tuple[GroupPages, ...]

@@ -62,7 +62,7 @@ class WorkerSettings(ServiceSettings):
     max_num_batched_tokens: Annotated[int, BATCHING] = Field(
         512, ge=2, le=65_536, description="Maximum tokens in one step, over all lanes"
     )
-    max_control_tasks: Annotated[int, BATCHING] = Field(
+    max_requests: Annotated[int, BATCHING] = Field(
         64, ge=1, le=4_096, description="Maximum running and queued requests; further offers are declined"
     )
 

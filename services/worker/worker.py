@@ -45,7 +45,7 @@ class Worker:
         self.storage = storage
         self.registration = registration
         model = engine.describe().model
-        knobs = WorkerKnobs(max_control_tasks=settings.max_control_tasks)
+        knobs = WorkerKnobs(max_requests=settings.max_requests)
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(0, {model.fingerprint: model.max_context}, knobs, Fence())
         self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)

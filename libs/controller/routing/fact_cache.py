@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.routing.knobs import FACT_KNOBS, FactKnobs
 
 
@@ -19,7 +19,7 @@ from libs.controller.routing.knobs import FACT_KNOBS, FactKnobs
 class KnownPrefix:
     """Cached entries for the leading chunks of a prompt, and whether any of them is stale."""
 
-    nodes: tuple[Node, ...]
+    nodes: tuple[ChunkEntry, ...]
     stale: bool
 
 
@@ -28,12 +28,12 @@ class FactCache:
 
     def __init__(self, knobs: FactKnobs = FACT_KNOBS) -> None:
         self.knobs = knobs
-        self._entries: LRUCache[tuple[str, str], tuple[Node, float]] = LRUCache(knobs.nodes)
+        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(knobs.nodes)
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def put(self, fingerprint: str, nodes: Iterable[Node], now_ms: float) -> None:
+    def put(self, fingerprint: str, nodes: Iterable[ChunkEntry], now_ms: float) -> None:
         """Store the entries that a catalog lookup has just returned."""
         if self.knobs.nodes:
             for node in nodes:
@@ -44,14 +44,14 @@ class FactCache:
         for chunk_hash in hashes:
             self._entries.pop((fingerprint, chunk_hash), None)
 
-    def node(self, fingerprint: str, chunk_hash: str) -> Node | None:
+    def node(self, fingerprint: str, chunk_hash: str) -> ChunkEntry | None:
         """Return the entry of one chunk if it is cached, however old."""
         cached = self._entries.get((fingerprint, chunk_hash))
         return cached[0] if cached else None
 
     def known(self, fingerprint: str, hashes: Sequence[str], now_ms: float) -> KnownPrefix:
         """Return the entries for `hashes` up to the first one that is not cached."""
-        nodes: list[Node] = []
+        nodes: list[ChunkEntry] = []
         stale = False
         for chunk_hash in hashes:
             cached = self._entries.get((fingerprint, chunk_hash))

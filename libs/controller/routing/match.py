@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, ReplicaState
+from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, ReplicaState
 from libs.controller.protocol import GenerationRequest
 from libs.controller.routing.fleet import Fleet
 from libs.controller.routing.prefix_index import PrefixIndex
@@ -36,12 +36,12 @@ class Variant:
 
     model: Model
     chain: chains.Chain
-    nodes: tuple[Node, ...] = ()
-    tail: Node | None = None
+    nodes: tuple[ChunkEntry, ...] = ()
+    tail: ChunkEntry | None = None
 
 
 def make_variant(
-    model: Model, request: GenerationRequest, nodes: Sequence[Node] = (), tail: Node | None = None
+    model: Model, request: GenerationRequest, nodes: Sequence[ChunkEntry] = (), tail: ChunkEntry | None = None
 ) -> Variant:
     """Hash a request's prompt for one model variant.
 
@@ -78,7 +78,7 @@ class Copies:
 class StoredChunk:
     """One chunk of the prompt, with the copies of each layer group. Neighbours with equal copies share one list."""
 
-    entry: Node
+    entry: ChunkEntry
     copies: list[Copies]
 
 
@@ -163,7 +163,7 @@ def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
         unlisted = list(variant.chain.chunks[len(entries) :])
         while unlisted and not fleet.index.in_ram(unlisted[-1].hash):
             unlisted.pop()
-        entries += [Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end)) for chunk in unlisted]
+        entries += [ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end)) for chunk in unlisted]
     stored: list[StoredChunk] = []
     for entry in entries:
         copies = [_copies(entry, group, fleet) for group in variant.model.groups]
@@ -173,7 +173,7 @@ def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
     return stored
 
 
-def _copies(entry: Node, group: LayerGroup, fleet: Fleet) -> Copies:
+def _copies(entry: ChunkEntry, group: LayerGroup, fleet: Fleet) -> Copies:
     chunk = entry.chunk
     object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
     size = object_sizes.get(group.name) or _bytes_per_token(group) * (chunk.end - chunk.start)

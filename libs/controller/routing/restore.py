@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-from libs.controller.catalog_facts import Node, Replica, ReplicaState
+from libs.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
 from libs.controller.protocol import Tier
 from libs.controller.routing.fleet import Fleet, WorkerView
 from libs.controller.routing.match import Copies, PrefixMatch, StoredChunk
@@ -90,9 +90,9 @@ class OfferChains:
     def __init__(self, match: PrefixMatch, fleet: Fleet) -> None:
         self._match = match
         self._fleet = fleet
-        self._hinted: dict[str, Node] = {}
+        self._hinted: dict[str, ChunkEntry] = {}
 
-    def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[Node, ...]:
+    def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
         match = self._match
         windows = [group.window or cached_tokens for group in match.variant.model.groups]
@@ -100,13 +100,13 @@ class OfferChains:
         chunks = match.stored[_chunks_up_to(match, start) : _chunks_up_to(match, cached_tokens)]
         return tuple([self._entry(stored, worker) for stored in chunks])
 
-    def _entry(self, stored: StoredChunk, worker: str) -> Node:
+    def _entry(self, stored: StoredChunk, worker: str) -> ChunkEntry:
         entry, chunk = stored.entry, stored.entry.chunk
         holders = self._fleet.index.in_ram(chunk.hash)
         if not holders or worker in holders:
             return entry
         if chunk.hash not in self._hinted:
-            self._hinted[chunk.hash] = Node(chunk, (*entry.replicas, *self._peer_hints(stored.copies)))
+            self._hinted[chunk.hash] = ChunkEntry(chunk, (*entry.replicas, *self._peer_hints(stored.copies)))
         return self._hinted[chunk.hash]
 
     def _peer_hints(self, groups: Sequence[Copies]) -> Iterator[Replica]:

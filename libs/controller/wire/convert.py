@@ -64,7 +64,7 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.Receipt: catalog_pb2.Receipt,
     catalog_facts.Replica: catalog_pb2.Replica,
     catalog_facts.Chunk: catalog_pb2.Chunk,
-    catalog_facts.Node: catalog_pb2.ChunkEntry,
+    catalog_facts.ChunkEntry: catalog_pb2.ChunkEntry,
 }
 
 _Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map"]

@@ -392,7 +392,7 @@ class WorkerMachine:
             return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
         if self.draining:
             return DeclineReason.DRAINING, "the worker is draining"
-        if len(self._assignments) >= self.knobs.max_control_tasks:
+        if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)

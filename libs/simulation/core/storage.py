@@ -9,7 +9,7 @@ from collections import defaultdict
 from dataclasses import replace
 
 from libs.continuation.chain import Chain
-from libs.controller.catalog_facts import Chunk, Node, Receipt, Replica, ReplicaState
+from libs.controller.catalog_facts import Chunk, ChunkEntry, Receipt, Replica, ReplicaState
 from libs.controller.protocol import Tier
 from libs.simulation.core.schedule import OBJECT_STORE
 from libs.simulation.core.workload import BYTES_PER_TOKEN, GROUP
@@ -38,9 +38,9 @@ class Catalog:
                 del self.locations[chunk_hash]
             self.revision += 1
 
-    def look_up(self, chain: Chain) -> tuple[tuple[Node, ...], Node | None]:
+    def look_up(self, chain: Chain) -> tuple[tuple[ChunkEntry, ...], ChunkEntry | None]:
         """Return the chain's leading stored chunks and, if all are stored, the longest stored tail after them."""
-        nodes: list[Node] = []
+        nodes: list[ChunkEntry] = []
         for link in chain.chunks:
             if link.hash not in self.locations:
                 return tuple(nodes), None
@@ -48,13 +48,13 @@ class Catalog:
         tails = (self._node(link.hash) for link in reversed(chain.tails()) if link.hash in self.locations)
         return tuple(nodes), next(tails, None)
 
-    def _node(self, chunk_hash: str) -> Node:
+    def _node(self, chunk_hash: str) -> ChunkEntry:
         chunk, locations = self._chunks[chunk_hash], self.locations[chunk_hash]
         if OBJECT_STORE in locations:
             size = (chunk.end - chunk.start) * BYTES_PER_TOKEN
             chunk = replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, "etag", size, "content"),))
         volumes = sorted(locations - {OBJECT_STORE})
-        return Node(chunk, tuple(Replica(volume, GROUP, ReplicaState.READY, "content") for volume in volumes))
+        return ChunkEntry(chunk, tuple(Replica(volume, GROUP, ReplicaState.READY, "content") for volume in volumes))
 
 
 class Storage:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, Offer, Pages, Tier
 from libs.paging.admission import AllocationRequest
 from libs.paging.errors import IntegrityError
@@ -30,7 +30,7 @@ class KVCache:
         self._page_tokens = spec.page_tokens
         self._pool = PagePool([GroupSpec(GROUP, 0, spec.pages)], PageSizes(spec.page_tokens))
         self._checker = PageChecker(spec.page_tokens)
-        self._restorable: dict[AssignmentId, tuple[Node, ...]] = {}
+        self._restorable: dict[AssignmentId, tuple[ChunkEntry, ...]] = {}
 
     def pages(self) -> Pages:
         return self._pool.pages()[GROUP]

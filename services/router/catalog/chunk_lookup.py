@@ -14,7 +14,7 @@ import grpc
 
 from libs.continuation.chain import TAIL_TOKENS, tails_after
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import GenerationRequest
 from libs.controller.routing.fact_cache import FactCache
 from libs.controller.routing.match import Variant
@@ -104,13 +104,15 @@ class ChunkLookup:
             self._metrics.record_lookup("in_time")
         return LookupResult(self.from_cache(variant, request), fetch.revision)
 
-    def _cached_chunks(self, variant: Variant) -> tuple[tuple[Node, ...], bool]:
+    def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
         """Return the cached entries of the leading full chunks, and whether any of them is stale."""
         hashes = [node.hash for node in variant.chain.chunks]
         cached = self.cache.known(variant.model.fingerprint, hashes, now_ms())
         return cached.nodes, cached.stale
 
-    def _cached_tail(self, variant: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> Node | None:
+    def _cached_tail(
+        self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest
+    ) -> ChunkEntry | None:
         """Return the longest cached tail chunk that follows `nodes`."""
         end = nodes[-1].chunk.end if nodes else 0
         rest = request.tokens[end : request.processed]
@@ -123,7 +125,7 @@ class ChunkLookup:
                 return node
         return None
 
-    def _is_fully_cached(self, variant: Variant, nodes: tuple[Node, ...], request: GenerationRequest) -> bool:
+    def _is_fully_cached(self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest) -> bool:
         """Return whether every full chunk and the longest possible tail are cached."""
         if len(nodes) < len(variant.chain.chunks):
             return False
@@ -134,7 +136,7 @@ class ChunkLookup:
         return tail is not None and tail.chunk.end == variant.chain.full_end + longest
 
     async def _fetch(
-        self, variant: Variant, request: GenerationRequest, cached: tuple[Node, ...], fetch: _Fetch
+        self, variant: Variant, request: GenerationRequest, cached: tuple[ChunkEntry, ...], fetch: _Fetch
     ) -> None:
         fingerprint = variant.model.fingerprint
         start = cached[-1].chunk.end if cached else 0
@@ -153,17 +155,17 @@ class ChunkLookup:
             return
         finally:
             self._in_flight -= 1
-        nodes = [from_proto(Node, node) for node in response.entries]
+        nodes = [from_proto(ChunkEntry, node) for node in response.entries]
         if not cached:
             # The response covers the whole prompt, so cached chunks that it omits were garbage-collected.
             self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(nodes) :]))
         if response.HasField("tail"):
-            nodes.append(from_proto(Node, response.tail))
+            nodes.append(from_proto(ChunkEntry, response.tail))
         self.cache.put(fingerprint, nodes, now_ms())
         fetch.revision = int(response.revision)
 
 
-def _first_uncached_hash(variant: Variant, cached: tuple[Node, ...]) -> str:
+def _first_uncached_hash(variant: Variant, cached: tuple[ChunkEntry, ...]) -> str:
     """Return the hash of the first full chunk that is not cached, or an empty string if all are."""
     chunks = variant.chain.chunks
     return chunks[len(cached)].hash if len(cached) < len(chunks) else ""

@@ -11,7 +11,7 @@ from typing import Any
 
 from libs.contracts.segue.v1 import worker_pb2 as pb
 from libs.contracts.segue.v1 import worker_pb2_grpc
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
 from libs.controller.wire.convert import from_proto
 from services.worker.endpoint.drain import Drainer
@@ -87,7 +87,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         validate_request(request)
         epoch = self._interpreter.machine.epoch
         fingerprint = message.fingerprint or self._observer.info.model.fingerprint
-        chain = tuple(from_proto(Node, entry) for entry in message.chain)
+        chain = tuple(from_proto(ChunkEntry, entry) for entry in message.chain)
         tier = Tier.OBJECT if chain else Tier.NONE
         # Predicting the actual queue time keeps the offer from being declined as QUEUE_LONGER.
         queue_ms = self._observer.load().queue_ms

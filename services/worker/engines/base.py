@@ -31,7 +31,7 @@ from typing import Protocol
 from libs.chunks.cost import CostMeter
 from libs.continuation.layout import Layout
 from libs.continuation.objects import ObjectView
-from libs.controller.catalog_facts import LayerGroup, Model, Node
+from libs.controller.catalog_facts import ChunkEntry, LayerGroup, Model
 from libs.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -130,7 +130,7 @@ class Reservation:
     """
 
     cached_tokens: int
-    chunks_to_restore: tuple[Node, ...]
+    chunks_to_restore: tuple[ChunkEntry, ...]
 
 
 class AdmissionError(Exception):
@@ -229,7 +229,7 @@ class ChunkLoad:
         ranges: The ranges to load. A sliding-window group is absent if the chunk lies before its window.
     """
 
-    node: Node
+    node: ChunkEntry
     tokens: tuple[int, ...]
     ranges: tuple[GroupRange, ...]
 
@@ -253,7 +253,7 @@ class KVConnector(Protocol):
         """Measured cost of `load`, which is added to each storage tier's own cost."""
         ...
 
-    def plan_load(self, assignment: AssignmentId, chunks: Sequence[Node]) -> tuple[ChunkLoad, ...]:
+    def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         """List what must be loaded so that prefill can start at the end of the last chunk.
 
         The restore manager calls this between `reserve` and `submit`, with `Reservation.chunks_to_restore`. If a
@@ -348,7 +348,7 @@ class Engine(KVConnector, Protocol):
         request: GenerationRequest,
         *,
         min_cached_tokens: int = 0,
-        chain: Sequence[Node] = (),
+        chain: Sequence[ChunkEntry] = (),
     ) -> Reservation:
         """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request is never preempted.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
 
 
@@ -14,7 +14,7 @@ def request(request_id: str, prompt: int = 5, budget: int = 6, **fields: Any) ->
     return GenerationRequest(request_id, "m", tuple(range(1, prompt + 1)), prompt, budget, **fields)
 
 
-def make_offer(request_id: str = "r", attempt: int = 1, chain: tuple[Node, ...] = (), **changes: Any) -> Offer:
+def make_offer(request_id: str = "r", attempt: int = 1, chain: tuple[ChunkEntry, ...] = (), **changes: Any) -> Offer:
     """Build an offer for epoch 7 and model "f", with 5 prompt tokens and a predicted queue time of 100 ms."""
     candidate = Candidate("w", 7, "f", Tier.SSD if chain else Tier.NONE, 4 if chain else 0, queue_ms=100.0)
     generation = request(request_id, 5, 4, deadline_ms=1_000)

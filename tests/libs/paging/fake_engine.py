@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from libs.continuation.chain import plan
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.protocol import AssignmentId
 from libs.paging.admission import AllocationRequest
 from libs.paging.eviction import ReloadCostFunction, default_reload_cost
@@ -32,10 +32,10 @@ def ids(count: int, first: int = 0) -> tuple[int, ...]:
     return tuple(range(first, first + count))
 
 
-def stored_chain(tokens: Sequence[int], namespace: Namespace = TENANT) -> tuple[Node, ...]:
+def stored_chain(tokens: Sequence[int], namespace: Namespace = TENANT) -> tuple[ChunkEntry, ...]:
     """Return the catalog entries that these tokens would have if they were stored."""
     return tuple(
-        Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
+        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
         for chunk in plan(namespace.root, tokens).nodes
     )
 
@@ -50,7 +50,7 @@ class Job:
     pages: ReservedPages
     max_end: int
     end: int
-    chunks_to_restore: tuple[Node, ...]
+    chunks_to_restore: tuple[ChunkEntry, ...]
     started: bool = False
     _kv: list[Slot] = field(default_factory=list)
 
@@ -106,7 +106,7 @@ class FakeEngine:
             self._write(part.group, part.pages, 0, job.expected_kv(part.start, part.end))
         assert self.pool.mark_loaded(job.assignment, chunk)
 
-    def restore(self, job: Job, chunks: Sequence[Node]) -> None:
+    def restore(self, job: Job, chunks: Sequence[ChunkEntry]) -> None:
         for chunk in self.pool.plan_restore(job.assignment, chunks):
             self.load(job, chunk)
         job.end, job.chunks_to_restore = self.pool.finish_restore(job.assignment, chunks[-1].chunk.end), ()

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.paging.errors import InsufficientPagesError
 from libs.paging.route import Lease, Namespace
 from libs.paging.tables import ChunkPages
@@ -72,7 +72,11 @@ class Workload:
     # --- Requests ---
 
     def try_reserve(
-        self, prompt: Sequence[int], max_new_tokens: int, namespace: Namespace = TENANT, chain: tuple[Node, ...] = ()
+        self,
+        prompt: Sequence[int],
+        max_new_tokens: int,
+        namespace: Namespace = TENANT,
+        chain: tuple[ChunkEntry, ...] = (),
     ) -> Job | None:
         before = self.pool.pages()
         try:

@@ -11,7 +11,7 @@ from typing import Any
 
 from libs.continuation.chain import plan, root
 from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
-from libs.controller.catalog_facts import Chunk, Model, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry, Model
 from libs.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -68,10 +68,10 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.002)
 
 
-def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple[Node, ...]:
+def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple[ChunkEntry, ...]:
     """Return the catalog entries that these tokens would have if they were stored, from position `start` on."""
     return tuple(
-        Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
+        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
         for chunk in plan(root(model.fingerprint, SALT), tokens).nodes
         if chunk.start >= start
     )
@@ -259,7 +259,7 @@ class FakeRouter:
         fingerprint: str = "",
         tier: Tier = Tier.NONE,
         cached_tokens: int = 0,
-        chain: tuple[Node, ...] = (),
+        chain: tuple[ChunkEntry, ...] = (),
         deadline_ms: int = 3_600_000,
         queue_ms: float = 1e9,
         output_start: int | None = None,

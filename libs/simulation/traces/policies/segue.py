@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
+from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from libs.controller.protocol import (
@@ -103,14 +103,14 @@ class SeguePolicy(Policy):
         self._fleet.account(AttemptMeasured(assignment, candidate, timings), now_ms)
         self._fleet.account(LoadReleased(assignment), now_ms)
 
-    def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[Node]:
+    def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[ChunkEntry]:
         for block, chunk in zip(request.blocks, chain.chunks, strict=False):
             replicas = tuple(self._ssd_replicas[block].values())
             uploaded = self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms <= now_ms
             if not replicas and not uploaded:
                 return
             receipts = (_RECEIPT,) if uploaded else ()
-            yield Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
+            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
 
     def _heartbeat(self, report: WorkerReport) -> Heartbeat:
         costs, errors, model = self._costs, report.errors, _MODEL.fingerprint

@@ -62,7 +62,7 @@ def build_native_engine(
             settings.lanes,
             settings.max_num_batched_tokens,
         )
-        max_jobs = settings.max_control_tasks + settings.lanes
+        max_jobs = settings.max_requests + settings.lanes
         return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, grammars=grammars)
 
 

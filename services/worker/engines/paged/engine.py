@@ -11,7 +11,7 @@ from dataclasses import replace
 from libs.continuation.chain import CHUNK_TOKENS, root
 from libs.continuation.objects import ObjectView
 from libs.continuation.tenancy import owner
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, Resident, Tier, TierCost
 from libs.paging.admission import AllocationRequest
 from libs.paging.errors import PrefixGoneError, ReservationError
@@ -133,7 +133,7 @@ class PagedEngine(Engine):
         request: GenerationRequest,
         *,
         min_cached_tokens: int = 0,
-        chain: Sequence[Node] = (),
+        chain: Sequence[ChunkEntry] = (),
     ) -> Reservation:
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
         namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))
@@ -205,7 +205,7 @@ class PagedEngine(Engine):
 
     # --- Restore ---
 
-    def plan_load(self, assignment: AssignmentId, chunks: Sequence[Node]) -> tuple[ChunkLoad, ...]:
+    def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         targets = self.pool.plan_restore(assignment, chunks)
         self._load_targets[assignment] = {target.node.chunk.hash: target for target in targets}
         return tuple(_without_page_ids(target) for target in targets)

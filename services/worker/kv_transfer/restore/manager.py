@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from libs.continuation.tenancy import owner
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, Offer, Tier, TierTokens
 from libs.controller.worker.events import Quiesced, RestoreDone, RestoreFailed
 from libs.service import telemetry
@@ -116,7 +116,7 @@ class RestoreManager:
             if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED) or not chunks:
                 return outcome
 
-    async def _attempt(self, restore: _Restore, chunks: tuple[Node, ...]) -> RestoreOutcome:
+    async def _attempt(self, restore: _Restore, chunks: tuple[ChunkEntry, ...]) -> RestoreOutcome:
         offer = restore.offer
         plan = RestorePlan(
             offer.assignment,

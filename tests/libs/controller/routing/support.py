@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, LayerGroup, Model, Node, Receipt, Replica, ReplicaState
+from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
 from libs.controller.discovery import HeartbeatAccepted
 from libs.controller.feedback import LoadAssumed, OfferAccepted
 from libs.controller.protocol import (
@@ -87,8 +87,8 @@ def stored_variant(request: GenerationRequest, on_ssd: Sequence[str] = (), tail:
         Replica(f"volume-{worker}", group.name, ReplicaState.READY, "c") for worker in on_ssd for group in MODEL.groups
     )
 
-    def entry(chunk: chains.Node) -> Node:
-        return Node(
+    def entry(chunk: chains.Node) -> ChunkEntry:
+        return ChunkEntry(
             Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts, tail=chunk.is_tail), replicas
         )
 
@@ -141,7 +141,7 @@ def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
             receipt for receipt in entry.chunk.receipts if receipt.group == FULL.name or rng.random() < 0.7
         )
         replicas = tuple(replica for replica in entry.replicas if rng.random() < 0.4)
-        entries.append(Node(replace(entry.chunk, receipts=receipts), replicas))
+        entries.append(ChunkEntry(replace(entry.chunk, receipts=receipts), replicas))
     tail = complete.tail if len(entries) == len(complete.nodes) else None
     heartbeats = [_random_heartbeat(name, request, rng, has_cache=index < 12) for index, name in enumerate(names)]
     return Case(request, replace(complete, nodes=tuple(entries), tail=tail), heartbeats)

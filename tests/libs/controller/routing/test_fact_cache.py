@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.routing.fact_cache import FactCache
 from libs.controller.routing.knobs import FactKnobs
 
 
-def entries(hashes: str) -> tuple[Node, ...]:
-    return tuple(Node(Chunk(chunk_hash, "parent", 0, 256)) for chunk_hash in hashes)
+def entries(hashes: str) -> tuple[ChunkEntry, ...]:
+    return tuple(ChunkEntry(Chunk(chunk_hash, "parent", 0, 256)) for chunk_hash in hashes)
 
 
 def test_the_least_recently_used_entry_is_evicted() -> None:

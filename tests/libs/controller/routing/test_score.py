@@ -11,7 +11,7 @@ from itertools import pairwise
 import pytest
 
 from libs.continuation import layout as layouts
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost
 from libs.controller.routing import calibration
 from libs.controller.routing.fleet import Fleet
@@ -50,7 +50,7 @@ class BruteForce:
         self.costs = {cost.tier: cost for cost in worker.tiers}
         variant = case.variant
         unlisted = [
-            Node(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
+            ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
             for chunk in variant.chain.chunks[len(variant.nodes) :]
         ]
         self.entries = [*variant.nodes, *([variant.tail] if variant.tail else unlisted)]
@@ -76,7 +76,7 @@ class BruteForce:
         cost = self.costs.get(tier, TierCost(tier, 1.0, 1e6))
         return cost.latency_ms + size / cost.bytes_per_ms
 
-    def source(self, entry: Node, group: str) -> Tier | None:
+    def source(self, entry: ChunkEntry, group: str) -> Tier | None:
         tiers = {Tier.OBJECT for receipt in entry.chunk.receipts if receipt.group == group}
         for holder in self.case.heartbeats:
             if any(held.hash == entry.chunk.hash and held.tier is Tier.RAM for held in holder.resident):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from libs.contracts.segue.v1 import common_pb2, router_pb2, worker_pb2
 from libs.controller import protocol
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.errors import EncodingError, LocalOnlyError, WireError
 from libs.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
 from libs.controller.router.effects import TimerId, TimerKind
@@ -127,8 +127,8 @@ def test_attach_messages_round_trip(kind: type, data: st.DataObject) -> None:
         assert codec.decode(codec.encode(value)) == value
 
 
-def make_node(start: Any) -> Node:
-    return Node(Chunk("ab" * 32, "cd" * 32, start, 256))
+def make_node(start: Any) -> ChunkEntry:
+    return ChunkEntry(Chunk("ab" * 32, "cd" * 32, start, 256))
 
 
 def request_with_bias(*pairs: Any) -> protocol.GenerationRequest:

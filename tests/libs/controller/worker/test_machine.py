@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.errors import ControllerBugError
 from libs.controller.fences import WorkerFence
 from libs.controller.knobs import WorkerKnobs
@@ -30,7 +30,7 @@ from libs.controller.worker.machine import Phase, WorkerMachine
 from tests.libs.controller.builders import make_offer, request
 
 PAGES = Pages(10, 4, 1, 2, 3)
-CHAIN = (Node(Chunk("c" * 64, "p" * 64, 0, 4)),)
+CHAIN = (ChunkEntry(Chunk("c" * 64, "p" * 64, 0, 4)),)
 
 
 class Driver:
@@ -76,7 +76,7 @@ INVALID_OFFERS = [
 
 @pytest.mark.parametrize("index", range(len(INVALID_OFFERS)))
 def test_offer_validity_checks_run_in_order(index: int) -> None:
-    driver = Driver(WorkerKnobs(max_control_tasks=1))
+    driver = Driver(WorkerKnobs(max_requests=1))
     driver.offer(make_offer())  # Makes the later checks fail too.
     driver.feed(events.DrainRequested())
     changes: dict[str, object] = {}
@@ -88,12 +88,12 @@ def test_offer_validity_checks_run_in_order(index: int) -> None:
 
 
 def test_worker_state_checks_run_in_order() -> None:
-    driver = Driver(WorkerKnobs(max_control_tasks=1))
+    driver = Driver(WorkerKnobs(max_requests=1))
     driver.offer(make_offer())
     driver.feed(events.DrainRequested())
     assert declined(driver.offer(make_offer(), 1e6)).reason is DeclineReason.DUPLICATE
     assert declined(driver.offer(make_offer("s"), 1e6)).reason is DeclineReason.DRAINING
-    full = Driver(WorkerKnobs(max_control_tasks=1))
+    full = Driver(WorkerKnobs(max_requests=1))
     full.offer(make_offer())
     assert declined(full.offer(make_offer("s"), 1e6)).reason is DeclineReason.QUEUE_FULL
     # Predicted 100 ms: the margin is the larger of 50 % and 200 ms.
@@ -326,7 +326,7 @@ def test_restart_forgets_assignments_and_declines_the_old_epoch() -> None:
 
 
 def test_attempt_history_is_bounded() -> None:
-    driver = Driver(WorkerKnobs(attempts_remembered=10, max_control_tasks=1_000))
+    driver = Driver(WorkerKnobs(attempts_remembered=10, max_requests=1_000))
     for number in range(50):
         driver.feed(events.CancelReceived(Cancel(AssignmentId(f"x{number}", 1), 7)))
     assert len(driver.machine._attempts) == 10

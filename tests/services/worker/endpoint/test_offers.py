@@ -85,7 +85,7 @@ async def test_decline_reasons_of_an_idle_worker(reason: DeclineReason, options:
 
 async def test_decline_reasons_of_a_busy_worker() -> None:
     async with (
-        running(paused=True, max_control_tasks=2, lanes=1, echo_decode_ms=50) as worker,
+        running(paused=True, max_requests=2, lanes=1, echo_decode_ms=50) as worker,
         connect(worker) as router,
     ):
         original = await router.offer(PROMPT, 200, request_id="original")

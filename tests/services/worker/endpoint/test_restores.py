@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.protocol import (
     DeclineReason,
     ResultStatus,
@@ -82,7 +82,7 @@ async def test_chunks_that_do_not_match_the_prompt_are_never_loaded(malformed: C
     restorer = ScriptedRestorer()
     with recorded_crashes() as crashes:
         async with running(restorer.make_storage) as worker, connect(worker) as router:
-            chain = (Node(malformed),) if malformed else stored_chain(worker.model, PROMPT[::-1])
+            chain = (ChunkEntry(malformed),) if malformed else stored_chain(worker.model, PROMPT[::-1])
             result = await router.generate(PROMPT, chain=chain)
     assert (result.status, result.usage.computed_tokens) == (ResultStatus.COMPLETED, 1_500)
     assert not restorer.plans and crashes.empty()

@@ -16,7 +16,7 @@ import torch
 
 from libs.continuation.chain import TAIL_TOKENS
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
-from libs.controller.catalog_facts import Node, Replica, ReplicaState
+from libs.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -121,7 +121,9 @@ class ModelWorker(Worker):
     storage: Storage
     catalog: catalog_pb2_grpc.CatalogStub
 
-    def submit(self, prompt: Sequence[int], max_new_tokens: int, chain: tuple[Node, ...] = (), **fields: Any) -> Turn:
+    def submit(
+        self, prompt: Sequence[int], max_new_tokens: int, chain: tuple[ChunkEntry, ...] = (), **fields: Any
+    ) -> Turn:
         """Offer a request, by default for a new tenant. `fields` override those of the `GenerationRequest`."""
         defaults = {"tenant_salt": secrets.token_hex(32), "deadline_ms": 3_600_000}
         request = GenerationRequest(secrets.token_hex(8), "model", tuple(prompt), len(prompt), max_new_tokens)
@@ -135,15 +137,15 @@ class ModelWorker(Worker):
         """Offer the next turn of a conversation."""
         return self.submit([*turn.tokens, *message], max_new_tokens, tenant_salt=turn.request.tenant_salt, **options)
 
-    async def lookup(self, turn: Turn) -> tuple[Node, ...]:
+    async def lookup(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         """Return a turn's stored chunks. Their replicas are left out, so that no restore uses a peer by accident."""
         fingerprint, salt = self.engine.describe().model.fingerprint, turn.request.tenant_salt
         request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
         response = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*response.entries, *([response.tail] if response.HasField("tail") else [])]
-        return tuple(replace(from_proto(Node, entry), replicas=()) for entry in entries)
+        return tuple(replace(from_proto(ChunkEntry, entry), replicas=()) for entry in entries)
 
-    async def wait_until_stored(self, turn: Turn) -> tuple[Node, ...]:
+    async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         await self.wait_idle()
         end = (len(turn.tokens) - 1) // TAIL_TOKENS * TAIL_TOKENS
         async with asyncio.timeout(TIMEOUT_S):
@@ -151,7 +153,7 @@ class ModelWorker(Worker):
                 await asyncio.sleep(0.02)
         return chain
 
-    async def only_at_peer(self, chain: Sequence[Node], peer: ModelWorker) -> tuple[Node, ...]:
+    async def only_at_peer(self, chain: Sequence[ChunkEntry], peer: ModelWorker) -> tuple[ChunkEntry, ...]:
         """Wait until this worker knows `peer`, and rewrite a chain so that the peer's SSD is its only source."""
         volume = peer.storage.volume_id
         await until(lambda: self.storage.tiers.peers.find(volume))

@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-async def store_turn(worker: ModelWorker, prompt: list[int]) -> tuple[Turn, tuple[Node, ...]]:
+async def store_turn(worker: ModelWorker, prompt: list[int]) -> tuple[Turn, tuple[ChunkEntry, ...]]:
     turn = await worker.submit(prompt, 32)
     return turn, await worker.wait_until_stored(turn)
 
@@ -22,7 +22,9 @@ async def store_turn(worker: ModelWorker, prompt: list[int]) -> tuple[Turn, tupl
 def restore(text, assert_exact):
     """Continue a conversation, and check that its whole chain came from one tier and that the output is exact."""
 
-    async def run(worker: ModelWorker, first: Turn, chain: tuple[Node, ...], tier: Tier, tokens: int = 32) -> Turn:
+    async def run(
+        worker: ModelWorker, first: Turn, chain: tuple[ChunkEntry, ...], tier: Tier, tokens: int = 32
+    ) -> Turn:
         turn, end = await worker.follow_up(first, text.continuation(24), tokens, chain=chain), chain[-1].chunk.end
         assert [part.tier for part in turn.usage.restored_by_tier] == [tier]
         assert (turn.usage.restored_tokens, turn.usage.computed_tokens) == (end, len(turn.request.tokens) - end)

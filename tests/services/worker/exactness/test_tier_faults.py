@@ -14,7 +14,7 @@ import pytest
 from minio import Minio
 
 from libs.continuation import objects
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import Tier
 from services.worker.kv_transfer.restore.budget import RestoreBudget
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
@@ -64,7 +64,7 @@ class Conversations:
 
     def __init__(self, text, assert_exact, count: int) -> None:
         self._text, self._assert_exact, self._count = text, assert_exact, count
-        self.chains: dict[Turn, tuple[Node, ...]] = {}
+        self.chains: dict[Turn, tuple[ChunkEntry, ...]] = {}
 
     async def store_and_evict(self, worker: ModelWorker) -> None:
         for _ in range(self._count):
@@ -130,7 +130,7 @@ async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores
         assert worker.storage.counts.restore.corrupt > 0
 
 
-def forge_collision(bucket: Bucket, node: Node) -> Node:
+def forge_collision(bucket: Bucket, node: ChunkEntry) -> ChunkEntry:
     """Store valid objects that have the chunk's hash but other tokens, and return an entry that points to them."""
     receipts, length = [], node.chunk.end - node.chunk.start
     for receipt in node.chunk.receipts:

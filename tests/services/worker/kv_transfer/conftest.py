@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.s3.client import S3Config
 from tests.services.catalog.support.server import catalog_settings, running_catalog
 from tests.services.worker.kv_transfer.support.fake_engine import Model
@@ -76,7 +76,7 @@ async def s3_proxy(proxy_to, s3) -> FaultProxy:
 
 
 @pytest.fixture
-async def stored(start_worker) -> list[Node]:
+async def stored(start_worker) -> list[ChunkEntry]:
     """The catalog entries of `PROMPT`, which a worker named "origin" saved to S3 before it stopped."""
     async with aclosing(await start_worker("origin", ssd_bytes=0)) as origin:
         return await origin.save()

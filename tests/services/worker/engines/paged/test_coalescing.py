@@ -55,7 +55,7 @@ async def computed_tokens(worker: RunningWorker, *exchanges: Exchange) -> list[i
 
 
 async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_every_step() -> None:
-    async with paused_worker(echo_pages=20_000, max_control_tasks=200) as worker, connect(worker) as router:
+    async with paused_worker(echo_pages=20_000, max_requests=200) as worker, connect(worker) as router:
         worker.engine.pool.pending_prefix = lookups = Mock(wraps=worker.engine.pool.pending_prefix)
         exchanges = [await router.offer(branch(number)) for number in range(101)]
         assert waiting(worker) == 100

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libs.continuation.layout import LayerSpec, Layout
-from libs.controller.catalog_facts import Chunk, Node
+from libs.controller.catalog_facts import Chunk, ChunkEntry
 from libs.controller.protocol import AssignmentId, PrefillCost
 from services.worker.engines.base import ChunkLoad, GroupRange
 from services.worker.kv_transfer.base import RestorePlan
@@ -27,7 +27,7 @@ def make_plan(layout: Layout, chunks: int) -> RestorePlan:
     for start in range(0, boundary, 256):
         groups = [group for group in layout.groups if not group.window or start >= boundary - group.window]
         ranges = tuple(GroupRange(group.name, start, start + 256) for group in groups)
-        loads.append(ChunkLoad(Node(Chunk("hash", "parent", start, start + 256)), (), ranges))
+        loads.append(ChunkLoad(ChunkEntry(Chunk("hash", "parent", start, start + 256)), (), ranges))
     return RestorePlan(AssignmentId("r", 1), "model", "owner", boundary, tuple(loads))
 
 

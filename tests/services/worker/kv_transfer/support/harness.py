@@ -14,7 +14,7 @@ from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.layout import needed_chunks
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.controller.catalog_facts import Node
+from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, PrefillCost, Tier
 from libs.controller.wire.convert import from_proto
 from libs.s3.client import S3Config
@@ -85,7 +85,7 @@ class StorageWorker:
     async def drain(self) -> int:
         return await self.checkpointer.drain(TIMEOUT_S)
 
-    async def save(self, tokens: Sequence[int] = PROMPT) -> list[Node]:
+    async def save(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
         """Compute a prompt, check that all of it becomes durable, and return its catalog entries."""
         ranges = self.prefill(tokens)
         assert await self.drain() == 0
@@ -94,11 +94,11 @@ class StorageWorker:
         assert [entry.chunk.hash for entry in entries] == [token_range.hash for token_range in ranges]
         return entries
 
-    async def lookup(self, tokens: Sequence[int] = PROMPT) -> list[Node]:
+    async def lookup(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
         request = pb.LookupRequest(fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens)
         reply = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
-        return [from_proto(Node, entry) for entry in entries]
+        return [from_proto(ChunkEntry, entry) for entry in entries]
 
     async def replica_counts(self) -> list[int]:
         """Return the number of ready replicas of each chunk of `PROMPT`."""
@@ -112,7 +112,7 @@ class StorageWorker:
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
         return sorted((self.folder / "v1").rglob(f"{chunk_hash}/{group}/*.safetensors"))
 
-    def plan(self, entries: Sequence[Node], tokens: Sequence[int] = PROMPT) -> RestorePlan:
+    def plan(self, entries: Sequence[ChunkEntry], tokens: Sequence[int] = PROMPT) -> RestorePlan:
         """Plan to load exactly what prefill needs in order to resume after the last entry."""
         boundary = entries[-1].chunk.end
         ranges: list[list[GroupRange]] = [[] for _ in entries]
@@ -135,13 +135,15 @@ class StorageWorker:
         assert [chunk.end for chunk in loaded] == [end for end in planned_ends if end <= outcome.boundary]
         return outcome, loaded
 
-    async def try_restore(self, entries: Sequence[Node], stop: asyncio.Event | None = None) -> tuple[RestoreEnd, int]:
+    async def try_restore(
+        self, entries: Sequence[ChunkEntry], stop: asyncio.Event | None = None
+    ) -> tuple[RestoreEnd, int]:
         """Restore `PROMPT`, and return why and at which position the restore ended."""
         outcome, _ = await self.run(self.plan(entries), stop)
         return outcome.end, outcome.boundary
 
     async def restore(
-        self, entries: Sequence[Node], computed_by: str = "origin", tokens: Sequence[int] = PROMPT
+        self, entries: Sequence[ChunkEntry], computed_by: str = "origin", tokens: Sequence[int] = PROMPT
     ) -> list[Tier]:
         """Restore a prompt, check its bytes against those of the named worker, and return each chunk's tier."""
         plan = self.plan(entries, tokens)
