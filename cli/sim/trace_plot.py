@@ -1,4 +1,7 @@
-"""The figure of `segue sim trace --plot`: TTFT distributions, and a heat map of work per worker for each policy."""
+"""The figure of `segue sim trace --plot`: TTFT distributions, and a heat map of work per worker for each policy.
+
+The *report error* is how the costs that simulated workers report deviate from their true costs.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ Dials, probes and generation commits run in their own tasks and report back with
 
 Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
 registry's binding lock, so it never sees a half-finished change to the set of writers.
+
+A *generation* is a set of tunnels that replaces the previous set in one step.
 """
 
 from __future__ import annotations

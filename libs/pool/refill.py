@@ -5,6 +5,8 @@ quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after c
 model in a zone) cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
 
 This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
+
+A *generation* is a set of tunnels that replaces the previous set in one step.
 """
 
 from __future__ import annotations

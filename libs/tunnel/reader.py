@@ -3,7 +3,8 @@
 The reader never waits for a consumer. If a route's buffer refuses a payload, that route is dropped and the others
 continue. A payload for an unknown route either opens a new route or is answered with a single close.
 
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share. The *writer* is the
+same tunnel's sending task.
 """
 
 from collections import OrderedDict

@@ -1,4 +1,7 @@
-"""The router's Prometheus metrics, all prefixed `segue_router_`. No label identifies a tenant or a request."""
+"""The router's Prometheus metrics, all prefixed `segue_router_`. No label identifies a tenant or a request.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
 
 from __future__ import annotations
 

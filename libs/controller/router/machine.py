@@ -1,5 +1,8 @@
 """The router's state machine: it assigns each request to one worker at a time and delivers each token once.
 
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it. An *origin* is the
+number that identifies one submission, since request ids can repeat.
+
 `RouterMachine.handle` takes an event and the time, and returns effects for the interpreter to apply. It does no I/O.
 Each request moves through these phases:
 

@@ -1,5 +1,7 @@
 """Outputs of `WorkerMachine`: commands for the engine and messages for routers. The interpreter applies them in
 order.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
 """
 
 from __future__ import annotations

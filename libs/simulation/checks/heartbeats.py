@@ -1,4 +1,7 @@
-"""Checks which heartbeats a router's discovery registry accepts."""
+"""Checks which heartbeats a router's discovery registry accepts.
+
+An *epoch* identifies one process of a worker and grows with each restart.
+"""
 
 from __future__ import annotations
 

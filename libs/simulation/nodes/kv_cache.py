@@ -1,4 +1,7 @@
-"""A simulated worker's KV cache: the production page pool (`libs.paging`) over a checked model of device memory."""
+"""A simulated worker's KV cache: the production page pool (`libs.paging`) over a checked model of device memory.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A simulated router. It interprets the production router machine, discovery registry and routing state."""
+"""A simulated router. It interprets the production router machine, discovery registry and routing state.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks."""
+"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method."""
+"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method.
+
+A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash. A
+*demand* asks a worker to copy a chunk to its SSD.
+"""
 
 from __future__ import annotations
 

@@ -21,6 +21,8 @@
 A fingerprint identifies a model variant, an owner id a tenant, and a volume id a worker's SSD chunk directory. Days
 are counted from 1970-01-01 UTC. Only a served name can contain "/". Encodings are deterministic, so values can be
 compared as bytes.
+
+A *demand* asks a worker to copy a chunk to its SSD.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The state that all phases of one garbage collection, purge or repair share."""
+"""The state that all phases of one garbage collection, purge or repair share.
+
+A *purge* removes one tenant's chunks, and a *repair* removes the chunks whose objects are missing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer."""
+"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer.
+
+A *variant* is a model with specific weights, KV layout and numerics. Its *fingerprint* is the hash of these.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Graceful drain: decline new offers, finish running requests, flush checkpoints, then leave the catalog."""
+"""Graceful drain: decline new offers, finish running requests, flush checkpoints, then leave the catalog.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
 
 from __future__ import annotations
 

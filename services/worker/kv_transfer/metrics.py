@@ -1,4 +1,7 @@
-"""Prometheus metrics of KV cache transfer. The tiers declare their own in `libs.chunks.tiers`."""
+"""Prometheus metrics of KV cache transfer. The tiers declare their own in `libs.chunks.tiers`.
+
+A *demand* asks a worker to copy a chunk to its SSD.
+"""
 
 from __future__ import annotations
 

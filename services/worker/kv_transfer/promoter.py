@@ -8,6 +8,8 @@ The catalog streams two lists for each worker's SSD:
 - A *removal* names a chunk that the catalog has deleted. The promoter deletes it from RAM and SSD and confirms that.
 
 A demand that disappears deletes nothing. All copying runs on low-priority threads within a byte limit.
+
+A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

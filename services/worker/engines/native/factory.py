@@ -1,4 +1,7 @@
-"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache."""
+"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache.
+
+The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for one sequence in its batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The catalog RPCs that KV cache transfer uses, with deadlines and with errors classified for retrying."""
+"""The catalog RPCs that KV cache transfer uses, with deadlines and with errors classified for retrying.
+
+A *demand* asks a worker to copy a chunk to its SSD.
+"""
 
 from __future__ import annotations
 

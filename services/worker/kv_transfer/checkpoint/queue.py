@@ -8,6 +8,8 @@ A checkpoint is *settled* when its chunk is durable or dropped, which can happen
 - A chunk is published only after its parent, the preceding chunk of its prefix.
 - A chunk is useless without its parent, so dropping one also drops its descendants as *orphans*. That includes
   descendants offered later, until the dropped chunk itself is offered again.
+
+An *offer* here is the engine handing over a computed chunk to be saved. It is unrelated to a router's offer.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Records a `worker.checkpoint` span for each chunk, in the trace of the request that computed it.
 
+An *offer* here is the engine handing over a computed chunk to be saved. It is unrelated to a router's offer.
+
 The span lasts from the offer until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
 if the chunk was already stored or was uploaded on behalf of another request.
 """

@@ -5,6 +5,8 @@ A failed restore costs time but never fails the request, because the engine comp
 Sliding-window groups load only the chunks near the end of the prefix. When a restore stops early, the window of the
 shorter prefix is therefore still missing. The manager plans again for the position it reached, until a plan succeeds
 or no chunk is left.
+
+An *offer*, a router's proposal that this worker run a request, lists the stored chunks to restore.
 """
 
 from __future__ import annotations
