@@ -1,1 +1,6 @@
 """Speed measurements. Run one with `make bench NAME=<module>`; docs/benchmarks.md has the results."""
+
+import os
+
+# Benchmarks start processes while gRPC channels are open. This must be set before gRPC loads; see cli/__init__.py.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
