@@ -7,8 +7,8 @@ An admitted request never runs out of pages, so there is no preemption. Sliding 
 A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
 The branch therefore reserves *replacement* pages and hands them to the running request.
 
-A *chunk* is the unit of KV cache in storage, and a `ChunkEntry` is its catalog entry. A *layer group* is a set of layers with
-the same attention window, and has its own pages.
+A *chunk* is the unit of KV cache in storage, and a `ChunkEntry` is its catalog entry. A *layer group* is a set of
+layers with the same attention window, and has its own pages.
 """
 
 from __future__ import annotations

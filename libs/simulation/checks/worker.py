@@ -103,7 +103,7 @@ class WorkerChecker:
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining,
-            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.control_tasks,
+            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests,
             DeclineReason.QUEUE_LONGER: event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]

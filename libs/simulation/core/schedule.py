@@ -110,7 +110,7 @@ class WorkerSpec:
     Attributes:
         lanes: Requests that can run at the same time.
         advertised_context: A false context length to report in heartbeats, or 0 to report `context`.
-        control_tasks: Maximum number of assignments, running or queued.
+        max_requests: Maximum number of assignments, running or queued.
         reports_lane: Whether the engine emits the optional `LaneGranted` event.
     """
 
@@ -120,7 +120,7 @@ class WorkerSpec:
     page_tokens: int = 16
     context: int = 512
     advertised_context: int = 0
-    control_tasks: int = 6
+    max_requests: int = 6
     prefill_ms: float = 1.0
     decode_ms: float = 10.0
     ram_ms: float = 0.02
@@ -259,7 +259,7 @@ _POSITIVE_FIELDS = {
     "lanes",
     "pages",
     "page_tokens",
-    "control_tasks",
+    "max_requests",
     "max_new_tokens",
     "deadline_ms",
 }

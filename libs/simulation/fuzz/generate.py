@@ -89,7 +89,7 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
                 page_tokens=page_tokens,
                 context=context,
                 advertised_context=512 if rng.random() < 0.15 else 0,
-                control_tasks=rng.choice((2, 3, 6)),
+                max_requests=rng.choice((2, 3, 6)),
                 prefill_ms=rng.choice((0.3, 1.0, 2.0)),
                 decode_ms=rng.choice((5.0, 10.0, 20.0)),
                 ram_ms=rng.choice((0.02, 0.8)),

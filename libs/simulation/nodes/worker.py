@@ -63,7 +63,7 @@ class WorkerNode(SimulatedProcess):
     def __init__(self, env: Environment, spec: WorkerSpec) -> None:
         super().__init__(env, spec.name)
         self.spec = spec
-        knobs = WorkerKnobs(max_requests=spec.control_tasks, queue_margin_ms=spec.queue_margin_ms)
+        knobs = WorkerKnobs(max_requests=spec.max_requests, queue_margin_ms=spec.queue_margin_ms)
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines

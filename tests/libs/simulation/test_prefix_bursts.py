@@ -13,7 +13,7 @@ from libs.simulation.world import World
 
 
 def burst(size: int, *faults: Fault) -> Schedule:
-    workers = tuple(WorkerSpec(f"w{index}", lanes=8, pages=600, context=1_024, control_tasks=64) for index in range(4))
+    workers = tuple(WorkerSpec(f"w{index}", lanes=8, pages=600, context=1_024, max_requests=64) for index in range(4))
     requests = tuple(
         RequestSpec(f"q{index}", 600 + index / 10, "system", 768, 32, 4, deadline_ms=30_000) for index in range(size)
     )
