@@ -1,0 +1,47 @@
+"""What a request may demand of an answer, independent of the API that it came through."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+
+@dataclass(frozen=True)
+class JsonSchema:
+    """JSON that matches a schema. If `strict`, a keyword that cannot be enforced is an error instead of ignored."""
+
+    schema: Mapping[str, Any]
+    strict: bool = False
+
+
+@dataclass(frozen=True)
+class Regex:
+    """Text that matches a regular expression from start to end."""
+
+    pattern: str
+
+
+@dataclass(frozen=True)
+class Choice:
+    """Exactly one of several texts."""
+
+    options: Sequence[str]
+
+
+@dataclass(frozen=True)
+class Grammar:
+    """Text that follows a context-free grammar in Lark or GBNF syntax."""
+
+    source: str
+
+
+@dataclass(frozen=True)
+class NamedTool:
+    """One call to the tool with this name."""
+
+    name: str
+
+
+Constraint = JsonSchema | Regex | Choice | Grammar
+ToolChoice = Literal["auto", "none", "required"] | NamedTool
