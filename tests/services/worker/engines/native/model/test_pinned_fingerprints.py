@@ -1,0 +1,44 @@
+"""Fingerprints never change. If a value here does, the KV cache that users have stored becomes unreachable."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from libs.continuation.fingerprint import fingerprint
+from services.worker.engines.native.model.load import inspect
+
+SHAPE = {"num_hidden_layers": 8, "hidden_size": 64, "num_attention_heads": 8, "num_key_value_heads": 2}
+WINDOW = {"use_sliding_window": True, "sliding_window": 128, "max_window_layers": 3}
+LINEAR = {"rope_type": "linear", "factor": 8.0}
+YARN = {"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8192}
+LLAMA3 = {
+    "rope_type": "llama3",
+    "factor": 32.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 1024,
+}
+PINNED = [
+    ("llama", {}, "07219f361edb5012"),
+    ("llama", {"rope_scaling": LLAMA3, "rope_theta": 500000, "tie_word_embeddings": True}, "a8dfbd61eb9e3c96"),
+    ("llama", {"attention_bias": True, "mlp_bias": True, "head_dim": 32}, "b06aa12c152a971c"),
+    ("llama", {"sliding_window": 128}, "07219f361edb5012"),
+    ("qwen3", {}, "da266dd3baee6e22"),
+    ("qwen3", WINDOW, "5b1518914c066d1e"),
+    ("qwen3", WINDOW | {"sliding_window": 65536}, "0bda1551943c6261"),
+    ("qwen3", {"rope_scaling": YARN}, "752afa10b7b11d19"),
+    ("qwen3", {"rope_scaling": YARN | {"factor": None}}, "3570b0823c2e1803"),
+    ("gemma3_text", {"sliding_window": 512, "final_logit_softcapping": 30.0}, "3147c28e46eb21de"),
+    ("gemma3", {"text_config": SHAPE | {"rope_scaling": LINEAR, "sliding_window": 1024}}, "5af44bd2a6c3fef1"),
+]
+
+
+@pytest.mark.parametrize(("model_type", "fields", "expected"), PINNED)
+def test_a_config_keeps_its_fingerprint(tmp_path: Path, model_type: str, fields: dict[str, Any], expected: str) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type} | SHAPE | fields))
+    descriptor, variant = inspect(tmp_path, "cpu")
+    assert fingerprint("00" * 32, descriptor.arch(), descriptor.layout(variant.dtype), variant)[:16] == expected
