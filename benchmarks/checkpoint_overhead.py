@@ -22,7 +22,7 @@ from cli.embedded.etcd import EtcdServer
 from cli.embedded.minio import MinioServer
 from cli.embedded.models import DEMO_MODEL, default_cache
 from libs.continuation.chain import CHUNK_TOKENS
-from services.worker.engines.native.model.source import resolve
+from services.worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, load_once, run_worker
 from tests.services.worker.harness import until
 from tests.services.worker.processes import catalog_process

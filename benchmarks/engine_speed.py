@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, DynamicCache, PreTrainedModel
 
 from benchmarks.support.report import spread, write_report
 from cli.embedded.models import DEMO_MODEL, default_cache
-from services.worker.engines.native.model.source import resolve
+from services.worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, run_worker
 from tests.support.prompts import PromptGenerator
 

@@ -51,7 +51,7 @@ async def prepare(model: str, cache: Path, progress: Progress) -> Path:
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-m", "services.worker.engines.native.model.prepare", "--model", model, "--cache-dir", str(cache)),
+        *("-m", "services.worker.prepare", "--model", model, "--cache-dir", str(cache)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

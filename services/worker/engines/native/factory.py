@@ -6,11 +6,8 @@ The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for on
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Mapping
 from pathlib import Path
-
-from blake3 import blake3
 
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.controller.catalog_facts import Model
@@ -21,10 +18,12 @@ from services.worker.engines.native.attention.kv_cache import KVCache, split_bud
 from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from services.worker.engines.native.engine import NativeEngine
 from services.worker.engines.native.malloc import limit_arenas
-from services.worker.engines.native.model.errors import ModelError
+from services.worker.engines.native.model.descriptor import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
-from services.worker.engines.native.model.source import resolve
 from services.worker.engines.native.runtime.sampling import MaskFactory
+from services.worker.models.content import template_hash
+from services.worker.models.errors import ModelError
+from services.worker.models.source import resolve
 from services.worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -80,7 +79,7 @@ def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
             log.info("preparing the model", stage=stage, percent=percent)
 
     device = resolve_device(settings.device)
-    folder = resolve(settings.model, settings.cache_dir.expanduser(), log_progress)
+    folder = resolve(settings.model, settings.cache_dir.expanduser(), log_progress, require_family)
     with explain_cuda_errors(device):
         return folder, load(folder, settings.device, settings.dtype)
 
@@ -118,19 +117,6 @@ def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
         identity.weights,
         identity.variant.text,
         max_context,
-        _template_hash(folder),
+        template_hash(folder),
         model.descriptor.vocab,
     )
-
-
-def _template_hash(folder: Path) -> str:
-    """Return the BLAKE3 hash of the model's chat template, or an empty string if it has none."""
-    template = folder / "chat_template.jinja"
-    if template.is_file():
-        return blake3(template.read_bytes()).hexdigest()
-    config = folder / "tokenizer_config.json"
-    if config.is_file():
-        text = json.loads(config.read_text(encoding="utf-8")).get("chat_template")
-        if isinstance(text, str):
-            return blake3(text.encode()).hexdigest()
-    return ""

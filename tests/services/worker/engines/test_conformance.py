@@ -43,7 +43,7 @@ from services.worker.engines.base import (
 from services.worker.engines.echo.engine import EchoEngine
 from services.worker.engines.native.factory import build_native_engine
 from services.worker.engines.native.model.load import load
-from services.worker.engines.native.model.tiny import write_tiny
+from services.worker.models.tiny import write_tiny
 from services.worker.settings import WorkerSettings
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
 

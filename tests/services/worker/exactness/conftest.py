@@ -14,7 +14,7 @@ import pytest
 
 from cli.embedded.models import DEMO_MODEL, default_cache
 from cli.exactness import Generation, ReferenceModel, reference_model
-from services.worker.engines.native.model.source import resolve
+from services.worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import MASK_MODULUS, Turn
 from tests.services.worker.processes import Process
 from tests.support.prompts import PromptGenerator

@@ -1,6 +1,5 @@
-"""Find, identify and load a model.
+"""Check, identify and load a model folder that `services.worker.models` has found.
 
-`source` turns a model name into a local folder, using `hub`, `gguf_convert` or the `tiny` test model; `prepare` does
-the same as a command. `descriptor` reads the architecture, `identity` derives the fingerprint under which KV cache
-is stored, and `load` puts the weights on a device. Failures are `errors.ModelError`s.
+`families` lists the supported architectures and refuses other features. `descriptor` reads the architecture from the
+config, `identity` derives the fingerprint under which KV cache is stored, and `load` puts the weights on a device.
 """

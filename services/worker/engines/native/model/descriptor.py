@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from libs.continuation.canonical import JsonValue
 from libs.continuation.layout import LayerSpec, Layout
-from services.worker.engines.native.model.errors import UnsupportedArchitectureError
+from services.worker.models.errors import UnsupportedArchitectureError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from libs.continuation.fingerprint import Variant
 from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
 from services.worker.engines.native.model.descriptor import Descriptor, describe, require_family, token_ids
-from services.worker.engines.native.model.errors import (
+from services.worker.engines.native.model.identity import ModelIdentity, identify
+from services.worker.models.errors import (
     ModelFilesError,
     UnsupportedArchitectureError,
     UnsupportedDeviceError,
 )
-from services.worker.engines.native.model.identity import ModelIdentity, identify
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

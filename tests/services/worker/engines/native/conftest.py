@@ -14,7 +14,7 @@ import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
 from services.worker.engines.native.model.load import LoadedModel, load
-from services.worker.engines.native.model.tiny import write_tiny
+from services.worker.models.tiny import write_tiny
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 

@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from cli.embedded.models import DEMO_MODEL, default_cache
 from services.worker.engines.native.model.load import load
-from services.worker.engines.native.model.source import resolve
+from services.worker.models.source import resolve
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

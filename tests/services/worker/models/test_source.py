@@ -13,18 +13,18 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from services.worker.engines.native.model import source
-from services.worker.engines.native.model.errors import (
+from services.worker.engines.native.model.load import inspect
+from services.worker.models import source
+from services.worker.models.errors import (
     HubUnreachableError,
     ModelError,
     ModelFilesError,
     ModelMissingError,
     UnsupportedArchitectureError,
 )
-from services.worker.engines.native.model.gguf_convert import convert_gguf
-from services.worker.engines.native.model.load import inspect
-from services.worker.engines.native.model.source import resolve
-from services.worker.engines.native.model.tiny import write_tiny
+from services.worker.models.gguf_convert import convert_gguf
+from services.worker.models.source import resolve
+from services.worker.models.tiny import write_tiny
 
 
 def check_progress(stage: str, fraction: float) -> None:

@@ -10,8 +10,9 @@ import json
 import sys
 from pathlib import Path
 
-from services.worker.engines.native.model.errors import ModelError
-from services.worker.engines.native.model.source import resolve
+from services.worker.engines.native.model.descriptor import require_family
+from services.worker.models.errors import ModelError
+from services.worker.models.source import resolve
 
 
 def _print_event(**fields: object) -> None:
@@ -27,7 +28,10 @@ def main() -> int:
     args = parser.parse_args()
     try:
         folder = resolve(
-            args.model, args.cache_dir, lambda stage, fraction: _print_event(stage=stage, fraction=fraction)
+            args.model,
+            args.cache_dir,
+            lambda stage, fraction: _print_event(stage=stage, fraction=fraction),
+            require_family,
         )
     except ModelError as error:
         _print_event(error=str(error))

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from services.worker.engines.native.model.errors import ModelFilesError, ModelMissingError
-from services.worker.engines.native.model.gguf_convert import Progress, convert_gguf
-from services.worker.engines.native.model.tiny import write_tiny
+from services.worker.models.errors import ModelFilesError, ModelMissingError
+from services.worker.models.gguf_convert import Progress, convert_gguf
+from services.worker.models.tiny import write_tiny
 
 BUILT_IN = ("tiny",)
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
@@ -22,13 +22,17 @@ _LOCK_TIMEOUT_S = 1800.0
 _LOCK_POLL_S = 0.2
 
 
-def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
+def resolve(
+    model: str, cache_dir: Path, progress: Progress, check_model_type: Callable[[str], object] = lambda _: None
+) -> Path:
     """Return a model's folder, downloading, converting or generating it on first use.
 
     Args:
         model: A Hugging Face id (`owner/name`), a model folder, a .gguf file, or "tiny" for the test model.
         cache_dir: Where converted and generated models, and links to downloads, are kept.
         progress: Receives progress reports.
+        check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
+            downloading weights that it cannot run.
 
     Raises:
         ModelError: If the model cannot be found, downloaded or converted.
@@ -42,9 +46,9 @@ def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
         return _from_gguf(path.resolve(), cache_dir, progress)
     looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
     if not looks_local and _HUB_ID.fullmatch(model):
-        from services.worker.engines.native.model import hub
+        from services.worker.models import hub
 
-        return hub.fetch(model, cache_dir, progress)
+        return hub.fetch(model, cache_dir, progress, check_model_type)
     problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
         f"model {model!r}: {problem}",

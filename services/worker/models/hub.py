@@ -11,7 +11,7 @@ from __future__ import annotations
 import io
 import json
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -27,9 +27,8 @@ from huggingface_hub.errors import (
 )
 from tqdm import tqdm
 
-from services.worker.engines.native.model.descriptor import require_family
-from services.worker.engines.native.model.errors import HubUnreachableError, ModelFilesError, ModelMissingError
-from services.worker.engines.native.model.gguf_convert import Progress
+from services.worker.models.errors import HubUnreachableError, ModelFilesError, ModelMissingError
+from services.worker.models.gguf_convert import Progress
 
 _WEIGHTS = "model.safetensors"
 _WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -44,24 +43,24 @@ _OPTIONAL = (
 _LOOKUP_TIMEOUT_S = 30.0
 
 
-def fetch(model: str, cache_dir: Path, progress: Progress) -> Path:
+def fetch(model: str, cache_dir: Path, progress: Progress, check_model_type: Callable[[str], object]) -> Path:
     """Return the local folder of a hub model, downloading it unless it is cached.
 
     Args:
         model: Hub id, `owner/name`.
         cache_dir: Folder that holds the link to the downloaded files.
         progress: Called with the fraction of the weights downloaded so far.
+        check_model_type: Called with the config's `model_type` before any weights are downloaded.
 
     Raises:
         ModelMissingError: If the model does not exist, or is private or gated.
         HubUnreachableError: If the model is not cached and the hub cannot be reached.
         ModelFilesError: If the repository lacks a needed file, or a file cannot be stored.
-        UnsupportedArchitectureError: Before any weights are downloaded.
     """
     link = cache_dir / model.replace("/", "--")
     with _explained_errors(model):
         if not _is_complete(link):
-            snapshot = _cached_snapshot(model) or _download(model, progress)
+            snapshot = _cached_snapshot(model) or _download(model, progress, check_model_type)
             cache_dir.mkdir(parents=True, exist_ok=True)
             # Workers that start together all publish the link, so it is replaced atomically.
             staged = cache_dir / f".{uuid.uuid4().hex}"
@@ -90,7 +89,7 @@ def _cached_snapshot(model: str) -> Path | None:
     return None
 
 
-def _download(model: str, progress: Progress) -> Path:
+def _download(model: str, progress: Progress, check_model_type: Callable[[str], object]) -> Path:
     progress(f"looking up {model} on the Hugging Face Hub", 0.0)
     info = HfApi().model_info(model, timeout=_LOOKUP_TIMEOUT_S)
     available = {file.rfilename for file in info.siblings or ()}
@@ -105,7 +104,7 @@ def _download(model: str, progress: Progress) -> Path:
         return Path(hf_hub_download(model, name, revision=info.sha, tqdm_class=bar))
 
     config = get("config.json")
-    require_family(str(json.loads(config.read_bytes()).get("model_type")))
+    check_model_type(str(json.loads(config.read_bytes()).get("model_type")))
     for name in sorted(available & {*_REQUIRED, *_OPTIONAL}):
         get(name)
     label = f"downloading {model}"

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from services.worker.engines.native.model.errors import ModelFilesError, UnsupportedArchitectureError
+from services.worker.models.errors import ModelFilesError, UnsupportedArchitectureError
 
 Progress = Callable[[str, float], None]
 """Receives a description of the current stage, and the overall progress from 0 to 1."""
