@@ -1,0 +1,71 @@
+"""A conversation in a form that is independent of the client's API and of the model's chat template."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+Role = Literal["system", "user", "assistant", "tool"]
+
+
+@dataclass(frozen=True)
+class Tool:
+    """A function that the model may call."""
+
+    name: str
+    description: str | None = None
+    parameters: Mapping[str, Any] | None = None
+    """The JSON schema of the arguments."""
+    strict: bool = False
+    """Whether the arguments must follow the schema. This is not shown to the model."""
+
+
+@dataclass(frozen=True)
+class ToolCall:
+    """A call that the model made. `arguments` is JSON text, normally of an object."""
+
+    id: str
+    name: str
+    arguments: str
+
+
+@dataclass(frozen=True)
+class Message:
+    """One turn. API adapters join content parts into `content` and map the role `developer` to `system`."""
+
+    role: Role
+    content: str = ""
+    tool_calls: tuple[ToolCall, ...] = ()
+    tool_call_id: str | None = None
+    """The call that a `tool` message answers."""
+    reasoning: str | None = None
+    name: str | None = None
+
+
+@dataclass(frozen=True)
+class TurnTokens:
+    """The ids that the model processed up to the end of a reply, in a form that can be stored and used elsewhere.
+
+    `digest` covers the tokenizer and the first `text_length` characters of the rendered conversation. A prompt that
+    starts differently, for example because its system message changed, ignores these ids.
+    """
+
+    digest: bytes
+    text_length: int
+    ids: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """Everything that determines a chat prompt. The tool choice is left out so that it cannot change the prefix."""
+
+    messages: Sequence[Message]
+    tools: Sequence[Tool] = ()
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """More template variables, such as `enable_thinking` or `documents`."""
+    add_generation_prompt: bool = True
+    continue_final_message: bool = False
+    """Whether to leave the last message open for the model to continue. This overrides `add_generation_prompt`."""
+    previous_turn: TurnTokens | None = None
+    """The stored ids of an earlier turn, whose messages must also be in `messages`."""
