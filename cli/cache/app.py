@@ -205,9 +205,9 @@ def purge(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Delete all of one tenant's chunks and objects immediately."""
+    """Delete all of one tenant's chunks and stored responses immediately."""
     if not (dry_run or yes):
-        typer.confirm(f"Permanently delete all chunks of owner {owner}?", abort=True, err=True)
+        typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
     request = pb.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
     result = run(context.obj, lambda stub: follow_job(stub.Purge(request), pb.PurgeResponse(), as_json))
     if as_json:

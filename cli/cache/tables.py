@@ -130,6 +130,8 @@ def print_problem(heading: str, detail: str) -> None:
 def _kind(item: pb.Collected) -> str:
     if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
         return "upload"
+    if item.key.startswith("responses/"):
+        return "response"
     if item.key:
         return "object"
     return "replica" if item.volume_id else "chunk"

@@ -229,3 +229,14 @@ class UnknownDecisionError(ServiceError):
             f"no decision of request {request_id!r} is recorded",
             remedy="check the id; decisions arrive with a delay and are kept for a limited time",
         )
+
+
+class UnknownResponseError(ServiceError):
+    """The owner has no stored response with this id."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+    def __init__(self, response_id: str) -> None:
+        super().__init__(
+            f"response {response_id} is not stored", remedy="check the id; responses are kept for `response_days`"
+        )

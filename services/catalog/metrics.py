@@ -50,7 +50,7 @@ class CatalogMetrics:
         self._collected = counter(
             "segue_catalog_collected_total", "Items removed by garbage collection, purge and repair.", ("reason",)
         )
-        self._collected_bytes = counter("segue_catalog_collected_bytes_total", "Total size of deleted chunk objects.")
+        self._collected_bytes = counter("segue_catalog_collected_bytes_total", "Total size of deleted objects.")
         self.unreadable_decisions = counter(
             "segue_catalog_unreadable_decisions_total", "Reads of decision batches that were missing or corrupt."
         )

@@ -27,12 +27,13 @@ from services.catalog.facts.lookup import PrefixLookup
 from services.catalog.facts.models import ModelRegistry
 from services.catalog.facts.publish import Publisher
 from services.catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
-from services.catalog.facts.schema import Keys
+from services.catalog.facts.schema import MS_PER_DAY, Keys
 from services.catalog.facts.workers import WorkerRegistry
 from services.catalog.gc.collector import Collector, collect_periodically
 from services.catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from services.catalog.gc.run import GcPolicy
 from services.catalog.metrics import CatalogMetrics
+from services.catalog.responses import ResponseStore
 from services.catalog.settings import CatalogSettings
 
 log = get_logger(__name__)
@@ -59,7 +60,8 @@ def create_servicer(
     claimed_volumes = endpoint_watcher.claimed_volumes
     models = ModelRegistry(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
-    policy = GcPolicy(round(settings.gc_grace_s * 1_000), settings.gc_volume_days, settings.decision_days)
+    response_ms = round(settings.response_days * MS_PER_DAY)
+    policy = GcPolicy(round(settings.gc_grace_s * 1_000), settings.gc_volume_days, settings.decision_days, response_ms)
     return CatalogServicer(
         etcd=etcd,
         keys=keys,
@@ -78,6 +80,7 @@ def create_servicer(
         collector=Collector(
             etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
         ),
+        responses=ResponseStore(store, response_ms, now_ms=now_ms),
         decisions=DecisionLog(etcd, keys, store, metrics, now_ms=now_ms),
     )
 

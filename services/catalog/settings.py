@@ -49,7 +49,7 @@ class CatalogSettings(ServiceSettings):
         "http://127.0.0.1:9000", description="URL of the S3-compatible store, as http[s]://HOST:PORT."
     )
     s3_bucket: Annotated[str, STORE] = Field(
-        "segue", min_length=3, max_length=63, description="Bucket for KV cache chunks and routing decisions."
+        "segue", min_length=3, max_length=63, description="Bucket for KV cache chunks, responses and routing decisions."
     )
     s3_access_key: Annotated[str, STORE] = Field("", description="S3 access key.")
     s3_secret_key: Annotated[SecretStr, STORE] = Field(SecretStr(""), description="S3 secret key.")
@@ -82,6 +82,9 @@ class CatalogSettings(ServiceSettings):
         description="Days that the contents of an SSD volume stay recorded while no worker uses the volume.",
     )
     decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
+    response_days: Annotated[float, GC] = Field(
+        30.0, ge=0, le=36_500, description="Days that a response of /v1/responses is kept. With 0, none is stored."
+    )
 
     def s3_config(self) -> S3Config:
         """Return the location and credentials of the bucket."""

@@ -31,6 +31,7 @@ from services.catalog.facts.workers import WorkerRegistry
 from services.catalog.gc.collector import Collector
 from services.catalog.gc.rebuild import Rebuild
 from services.catalog.metrics import CatalogMetrics
+from services.catalog.responses import ResponseStore
 
 # ruff: noqa: N802 - gRPC determines the method names
 
@@ -55,6 +56,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     retentions: Retentions
     collector: Collector
     decisions: DecisionLog
+    responses: ResponseStore
 
     # Workers and models
 
@@ -202,3 +204,17 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     async def GetDecision(self, request: pb.GetDecisionRequest, context: Any) -> pb.GetDecisionResponse:
         with rpc_scope(self.metrics, "GetDecision"):
             return await self.decisions.get(request.request_id)
+
+    # Stored responses
+
+    async def PutResponse(self, request: pb.PutResponseRequest, context: Any) -> pb.PutResponseResponse:
+        with rpc_scope(self.metrics, "PutResponse"):
+            return await self.responses.put(request)
+
+    async def GetResponse(self, request: pb.GetResponseRequest, context: Any) -> pb.GetResponseResponse:
+        with rpc_scope(self.metrics, "GetResponse"):
+            return await self.responses.get(request)
+
+    async def DeleteResponse(self, request: pb.DeleteResponseRequest, context: Any) -> pb.DeleteResponseResponse:
+        with rpc_scope(self.metrics, "DeleteResponse"):
+            return await self.responses.delete(request)

@@ -33,7 +33,7 @@ from typing import Literal
 
 from google.protobuf.message import Message
 
-_MS_PER_DAY = 86_400_000
+MS_PER_DAY = 86_400_000
 
 ChunkRecordKind = Literal["chunks", "replicas", "pins", "uses", "garbage"]
 
@@ -155,4 +155,4 @@ def encode_json(value: object) -> bytes:
 
 def day_of(unix_ms: int) -> int:
     """Convert Unix milliseconds to days since 1970-01-01 UTC."""
-    return unix_ms // _MS_PER_DAY
+    return unix_ms // MS_PER_DAY

@@ -36,6 +36,7 @@ from services.catalog.gc.marking import (
 from services.catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
 from services.catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from services.catalog.gc.repair import MissingObjectSearch
+from services.catalog.gc.responses import remove_responses
 from services.catalog.gc.run import GcPolicy, Phase, Run, Step
 from services.catalog.gc.tails import find_superseded_tails
 from services.catalog.gc.volumes import remove_unclaimed_volumes
@@ -107,6 +108,7 @@ class Collector:
         yield "decisions", remove_expired_decisions(run)
         if owns_bucket:
             yield "decisions", remove_unindexed_decisions(run)
+            yield "responses", remove_responses(run)
             yield "uploads", abort_stale_uploads(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
@@ -121,7 +123,7 @@ class Collector:
                 yield
 
     async def purge(self, request: pb.PurgeRequest) -> AsyncGenerator[pb.PurgeResponse]:
-        """Remove one owner's chunks and objects regardless of their age and without a grace period."""
+        """Remove one owner's chunks, objects and responses regardless of their age and without a grace period."""
         owner, keep_pinned = request.owner, not request.include_pinned
         check_owner(owner)
         notified_volumes: set[str] = set()
@@ -140,6 +142,8 @@ class Collector:
                     yield pb.PurgeResponse(phase="objects", collected=run.take_reported(), totals=run.totals)
                 if run.totals.chunks_removed == removed_before:
                     break
+            async for _ in remove_responses(run, owner):
+                yield pb.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
             revision = await self._etcd.revision()
         yield pb.PurgeResponse(
             totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes), revision=revision

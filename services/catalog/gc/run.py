@@ -52,11 +52,13 @@ class GcPolicy:
         grace_ms: How long an object stays after it becomes unreferenced, so that running restores can finish.
         volume_days: How long replica records stay after the last worker with their volume has gone.
         decision_days: How long routing decisions are kept.
+        response_ms: How long stored responses are kept.
     """
 
     grace_ms: int
     volume_days: int
     decision_days: int
+    response_ms: int
 
 
 @dataclass(slots=True)

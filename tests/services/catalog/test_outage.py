@@ -47,7 +47,7 @@ def refuse_connections(proxy: FaultProxy) -> None:
 
 
 def valid_requests() -> list[Message]:
-    """Return a request for every method except the two watches."""
+    """Return a request for every method that uses etcd, except the two watches."""
     tenant = Tenant()
     chunks = tenant.chain(TOKENS)
     return [

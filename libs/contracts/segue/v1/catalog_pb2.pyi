@@ -28,6 +28,7 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_OLD_DECISIONS: _ClassVar[CollectReason]
     COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
+    COLLECT_REASON_OLD_RESPONSE: _ClassVar[CollectReason]
 
 class AttemptOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -56,6 +57,7 @@ COLLECT_REASON_UNCLAIMED: CollectReason
 COLLECT_REASON_OLD_DECISIONS: CollectReason
 COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
+COLLECT_REASON_OLD_RESPONSE: CollectReason
 ATTEMPT_OUTCOME_UNSPECIFIED: AttemptOutcome
 ATTEMPT_OUTCOME_COMPLETED: AttemptOutcome
 ATTEMPT_OUTCOME_DECLINED: AttemptOutcome
@@ -686,7 +688,7 @@ class Collected(_message.Message):
     def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., volume_id: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class CollectTotals(_message.Message):
-    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting")
+    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting", "responses_removed")
     CHUNKS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_PENDING_DELETE_FIELD_NUMBER: _ClassVar[int]
@@ -700,6 +702,7 @@ class CollectTotals(_message.Message):
     FOREIGN_OBJECTS_FIELD_NUMBER: _ClassVar[int]
     UPLOADS_ABORTED_FIELD_NUMBER: _ClassVar[int]
     UPLOADS_WAITING_FIELD_NUMBER: _ClassVar[int]
+    RESPONSES_REMOVED_FIELD_NUMBER: _ClassVar[int]
     chunks_examined: int
     chunks_removed: int
     bytes_pending_delete: int
@@ -713,7 +716,8 @@ class CollectTotals(_message.Message):
     foreign_objects: int
     uploads_aborted: int
     uploads_waiting: int
-    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., replicas_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ...) -> None: ...
+    responses_removed: int
+    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., replicas_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ..., responses_removed: _Optional[int] = ...) -> None: ...
 
 class CollectGarbageRequest(_message.Message):
     __slots__ = ("dry_run",)
@@ -996,3 +1000,57 @@ class GetDecisionResponse(_message.Message):
     records: _containers.RepeatedCompositeFieldContainer[DecisionRecord]
     revision: int
     def __init__(self, records: _Optional[_Iterable[_Union[DecisionRecord, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class StoredResponse(_message.Message):
+    __slots__ = ("key", "stored_ms", "body")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    STORED_MS_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    stored_ms: int
+    body: bytes
+    def __init__(self, key: _Optional[str] = ..., stored_ms: _Optional[int] = ..., body: _Optional[bytes] = ...) -> None: ...
+
+class PutResponseRequest(_message.Message):
+    __slots__ = ("owner", "id", "body")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    id: str
+    body: bytes
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
+
+class PutResponseResponse(_message.Message):
+    __slots__ = ("stored",)
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    stored: bool
+    def __init__(self, stored: _Optional[bool] = ...) -> None: ...
+
+class GetResponseRequest(_message.Message):
+    __slots__ = ("owner", "id")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    id: str
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+
+class GetResponseResponse(_message.Message):
+    __slots__ = ("body",)
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    body: bytes
+    def __init__(self, body: _Optional[bytes] = ...) -> None: ...
+
+class DeleteResponseRequest(_message.Message):
+    __slots__ = ("owner", "id")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    id: str
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+
+class DeleteResponseResponse(_message.Message):
+    __slots__ = ("removed",)
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    removed: bool
+    def __init__(self, removed: _Optional[bool] = ...) -> None: ...

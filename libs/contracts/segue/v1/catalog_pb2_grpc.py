@@ -183,6 +183,21 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.FromString,
                 _registered_method=True)
+        self.PutResponse = channel.unary_unary(
+                '/segue.v1.Catalog/PutResponse',
+                request_serializer=segue_dot_v1_dot_catalog__pb2.PutResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_catalog__pb2.PutResponseResponse.FromString,
+                _registered_method=True)
+        self.GetResponse = channel.unary_unary(
+                '/segue.v1.Catalog/GetResponse',
+                request_serializer=segue_dot_v1_dot_catalog__pb2.GetResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_catalog__pb2.GetResponseResponse.FromString,
+                _registered_method=True)
+        self.DeleteResponse = channel.unary_unary(
+                '/segue.v1.Catalog/DeleteResponse',
+                request_serializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.FromString,
+                _registered_method=True)
 
 
 class CatalogServicer:
@@ -358,16 +373,16 @@ class CatalogServicer:
 
     def CollectGarbage(self, request, context):
         """CollectGarbage removes expired chunks, superseded tails, orphaned objects, replica records of unclaimed volumes and
-        old decisions, and streams its progress. It fails with ABORTED while another collection, purge or repair is
-        running. It can be cancelled and restarted at any point.
+        old decisions and responses, and streams its progress. It fails with ABORTED while another collection, purge or
+        repair is running. It can be cancelled and restarted at any point.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """Purge removes one owner's chunks and objects immediately, asks volumes to delete their copies, and streams its
-        progress.
+        """Purge removes one owner's chunks, objects and stored responses immediately, asks volumes to delete their copies,
+        and streams its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -407,6 +422,28 @@ class CatalogServicer:
 
     def GetDecision(self, request, context):
         """GetDecision returns all routing decisions of one request, or fails with NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutResponse(self, request, context):
+        """PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. This
+        call and the next two do not use etcd.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetResponse(self, request, context):
+        """GetResponse returns one of an owner's responses. It fails with NOT_FOUND if that is missing, expired or corrupt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteResponse(self, request, context):
+        """DeleteResponse deletes one of an owner's responses if it exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -559,6 +596,21 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.GetDecision,
                     request_deserializer=segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.FromString,
                     response_serializer=segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.SerializeToString,
+            ),
+            'PutResponse': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutResponse,
+                    request_deserializer=segue_dot_v1_dot_catalog__pb2.PutResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_catalog__pb2.PutResponseResponse.SerializeToString,
+            ),
+            'GetResponse': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetResponse,
+                    request_deserializer=segue_dot_v1_dot_catalog__pb2.GetResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_catalog__pb2.GetResponseResponse.SerializeToString,
+            ),
+            'DeleteResponse': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteResponse,
+                    request_deserializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1348,6 +1400,87 @@ class Catalog:
             '/segue.v1.Catalog/GetDecision',
             segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.SerializeToString,
             segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutResponse(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/PutResponse',
+            segue_dot_v1_dot_catalog__pb2.PutResponseRequest.SerializeToString,
+            segue_dot_v1_dot_catalog__pb2.PutResponseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetResponse(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/GetResponse',
+            segue_dot_v1_dot_catalog__pb2.GetResponseRequest.SerializeToString,
+            segue_dot_v1_dot_catalog__pb2.GetResponseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteResponse(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/DeleteResponse',
+            segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.SerializeToString,
+            segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.FromString,
             options,
             channel_credentials,
             insecure,
