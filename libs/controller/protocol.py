@@ -14,6 +14,9 @@ from enum import IntEnum
 
 from libs.controller.catalog_facts import ChunkEntry
 
+MAX_PROMPT_LOGPROBS = 1 << 19
+"""Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
+
 
 class Tier(IntEnum):
     """The location of a prefix's KV cache, cheapest first.
@@ -64,6 +67,7 @@ class ResultStatus(IntEnum):
     COMPLETED = 1
     CANCELLED = 2
     FAILED = 3
+    INVALID = 4
 
 
 class StatusCode(IntEnum):
@@ -75,6 +79,7 @@ class StatusCode(IntEnum):
     ALREADY_EXISTS = 6
     RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
+    OUT_OF_RANGE = 11
     INTERNAL = 13
     UNAVAILABLE = 14
 
@@ -91,9 +96,11 @@ class Sampling:
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     logit_bias: tuple[tuple[int, float], ...] = ()  # ascending by token id
-    logprobs: int = 0
+    logprobs: int = 0  # 1 for the chosen token, plus the number of alternatives
     grammar: str = ""
     seed: int = 0
+    min_tokens: int = 0
+    prompt_logprobs: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,11 +132,22 @@ class GenerationRequest:
     deadline_ms: int = 0  # Time remaining; 0 selects the router's default.
     priority: int = 0
     trace: TraceContext = TraceContext()
+    preferred_worker: str = ""
+
+    @property
+    def resumed(self) -> bool:
+        """Whether the input ends with the output of earlier attempts."""
+        return len(self.tokens) > self.output_start
+
+    @property
+    def scores_prompt(self) -> bool:
+        """Whether this attempt reports prompt logprobs, for which it must compute every token."""
+        return self.sampling.prompt_logprobs > 0 and not self.resumed
 
     @property
     def processed(self) -> int:
         """The longest prefix that can come from the cache. The last token must be run to obtain its logits."""
-        return len(self.tokens) - 1
+        return 0 if self.scores_prompt else len(self.tokens) - 1
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -183,6 +201,18 @@ class TokenLogprobs:
     logprob: float
     top_ids: tuple[int, ...] = ()
     top_logprobs: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PromptLogprobs:
+    """Log probabilities of every prompt token but the first. `top_*` are flattened `[tokens, alternatives]` arrays."""
+
+    logprobs: tuple[float, ...] = ()
+    top_ids: tuple[int, ...] = ()
+    top_logprobs: tuple[float, ...] = ()
+
+
+NO_PROMPT_LOGPROBS = PromptLogprobs()
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +331,7 @@ class Delta:
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
     timings: Timings = Timings()  # Set only in the attempt's first delta.
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,13 +456,17 @@ class Submission:
     """A request that ingress sends to a router.
 
     Attributes:
-        delivered: Tokens at the end of `request.tokens` that the client already received through another router.
+        delivered: Tokens at the end of `request.tokens` that the client already received.
         fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
+        last_attempt: The attempt number after which numbering continues.
+        sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
     """
 
     request: GenerationRequest
     delivered: int = 0
     fingerprint: str = ""
+    last_attempt: int = 0
+    sliced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,6 +502,7 @@ class TokensDelivery:
     usage: Usage = Usage()
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
 
 
 @dataclass(frozen=True, slots=True)

@@ -96,7 +96,10 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
         memory=MemoryBudget(int(settings.request_memory_bytes)),
         directory=ModelDirectory(catalog, tokenizers, settings.models_refresh_s),
         router_client=RouterClient(
-            tunnels, router_wait_s=settings.router_wait_s, max_router_losses=settings.max_router_losses
+            tunnels,
+            router_wait_s=settings.router_wait_s,
+            max_router_losses=settings.max_router_losses,
+            slice_tokens=settings.output_slice_tokens,
         ),
         token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
         tenants=tenants,

@@ -69,7 +69,7 @@ class IngressSettings(ServiceSettings):
     )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
-        600.0, gt=0, le=86_400, description="Maximum duration of a request, in seconds"
+        600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"
     )
     default_max_tokens: Annotated[int, LIMITS] = Field(
         1_024, ge=1, description="Output token limit of a chat request that does not set max_tokens"
@@ -104,6 +104,9 @@ class IngressSettings(ServiceSettings):
     )
     dns_refresh_s: Annotated[float, UPSTREAM] = Field(
         5.0, gt=0, le=3_600, description="Seconds between DNS lookups of the router hostnames"
+    )
+    output_slice_tokens: Annotated[int, UPSTREAM] = Field(
+        1_024, ge=1, description="Output tokens for which KV cache is reserved at a time; longer answers run in slices"
     )
     router_wait_s: Annotated[float, UPSTREAM] = Field(
         5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"

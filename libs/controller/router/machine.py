@@ -42,6 +42,7 @@ from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased,
 from libs.controller.fences import Fence, RouterFence
 from libs.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from libs.controller.protocol import (
+    MAX_PROMPT_LOGPROBS,
     AssignmentId,
     AttemptReport,
     Cancel,
@@ -96,7 +97,7 @@ from libs.controller.router.offer_windows import OfferWindows
 from libs.controller.router.quarantine import PromptQuarantine, prompt_hash
 from libs.controller.router.state import Attempt, Phase, RequestState
 from libs.controller.routing.bursts import PrefixHolds
-from libs.controller.routing.plan import HeldPrefix, Hold
+from libs.controller.routing.plan import HeldPrefix, Hold, ObstacleKind
 
 
 class Trigger(StrEnum):
@@ -172,6 +173,8 @@ CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.Q
 
 # See `_loss_weight`.
 UNANSWERED_LOSS_WEIGHT = 0.5
+
+_MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 
 
 class RouterMachine:
@@ -303,6 +306,8 @@ class RouterMachine:
             prompt_hash=prompt,
             delivered_elsewhere=delivered_elsewhere,
             fingerprint=event.submission.fingerprint,
+            sliced=event.submission.sliced,
+            attempt_number=event.submission.last_attempt,
         )
         self._requests[request.request_id] = state
         self._effects.append(SetTimer(TimerId(TimerKind.DEADLINE, request.request_id, event.origin), budget_ms))
@@ -335,9 +340,8 @@ class RouterMachine:
                 self._offer_next(state)
             return
         state.obstacle = plan.obstacle
-        code = plan.obstacle.kind.code
-        # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
-        if code is not None and not state.delivered:
+        code = _fatal_status(state, plan.obstacle.kind)
+        if code is not None:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._fail(state, code, plan.obstacle.detail)
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
@@ -417,6 +421,7 @@ class RouterMachine:
                     state.usage(),
                     attempt.candidate.fingerprint,
                     started,
+                    delta.prompt_logprobs,
                 ),
             )
         )
@@ -441,7 +446,11 @@ class RouterMachine:
             return
         attempt = _active_attempt(state)
         reported, delivered = result.usage.generated_tokens, attempt.delivered
-        if result.status is not ResultStatus.COMPLETED:
+        if result.status is ResultStatus.INVALID:
+            if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
+                self._end_attempt(state, Outcome.FAILED, "invalid request")  # The error may quote the tenant's grammar.
+                self._fail(state, StatusCode.INVALID_ARGUMENT, result.error)
+        elif result.status is not ResultStatus.COMPLETED:
             failed = result.status is ResultStatus.FAILED
             trigger = Trigger.RESULT_FAILED if failed else Trigger.RESULT_CANCELLED
             if self._begin_or_fence(state, trigger, event):
@@ -909,6 +918,14 @@ def _waiter(state: RequestState) -> Waiter:
     return Waiter(-request.priority, state.arrival, request.request_id, request.tenant, cost, state.delivered > 0)
 
 
+def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:
+    """Return the status with which a request fails when it has no candidate, or None if it should wait."""
+    if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.generated:
+        return StatusCode.OUT_OF_RANGE
+    # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
+    return None if state.delivered else obstacle.code
+
+
 def _active_attempt(state: RequestState) -> Attempt:
     if state.active is None:
         raise ControllerBugError(state.phase.value, "an attempt's event", "no attempt is active")
@@ -952,4 +969,11 @@ def _validate(submission: Submission) -> str:
         )
     if request.max_new_tokens < (0 if delivered else 1):
         return f"max_new_tokens {request.max_new_tokens} is too small: use at least 1"
+    if submission.last_attempt > _MAX_LAST_ATTEMPT:
+        return f"last_attempt {submission.last_attempt} is too large: use at most {_MAX_LAST_ATTEMPT}"
+    if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
+        return (
+            f"asks for {values} prompt logprobs, but the limit is {MAX_PROMPT_LOGPROBS}: "
+            "shorten the prompt or ask for fewer alternatives per token"
+        )
     return ""

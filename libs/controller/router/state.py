@@ -82,8 +82,9 @@ class RequestState:
     arrival: int  # Sequence number for queue ordering.
     deadline_at_ms: float
     prompt_hash: str
-    delivered_elsewhere: int  # Output tokens at the end of `request.tokens` that another router delivered.
+    delivered_elsewhere: int  # Output tokens at the end of `request.tokens` from earlier submissions.
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
+    sliced: bool = False  # Whether the submission is one slice of a longer output.
     phase: Phase = Phase.PLANNING
     generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0

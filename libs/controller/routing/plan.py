@@ -95,7 +95,7 @@ class Plan:
         ranked: Candidates in the order in which they should be offered the request.
         pruned: Counts of rejected workers and candidates, by reason.
         obstacle: Why there is no candidate.
-        partial: The catalog lookup was skipped and only GPU hits are ranked. If they all decline, a full plan is made.
+        partial: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
         hold: Set if the request should wait instead of being offered now.
         leads: The best candidate prefills a prefix so long that other requests may be held for it.

@@ -40,6 +40,8 @@ def plan_request(
         avoid: Workers that recently failed this request. They rank last.
         held: The prefix for which the request has already waited, if any.
     """
+    if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
+        return preferred
     knobs = fleet.knobs
     pruned: Counter[str] = Counter()
     scorers: dict[str, Scorer] = {}
@@ -116,6 +118,27 @@ def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]
     if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
     return Plan(tuple(map(RankedCandidate, ranked)), plan.pruned, partial=True, tiebreak=plan.tiebreak)
+
+
+def _plan_on_preferred_worker(
+    request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float, avoid: Collection[str]
+) -> Plan | None:
+    """Return a plan for the worker that has just computed the input, if there is one and it passes the filters."""
+    view = fleet.views().get(request.preferred_worker)
+    if view is None or view.worker in avoid:
+        return None
+    for variant in variants:
+        match = PrefixMatch(request, variant, fleet)
+        views, _ = filter_workers([view], match)
+        if not views:
+            continue
+        pruned = Counter({"not-preferred": len(fleet.views()) - 1})
+        scorer = Scorer(match, fleet, now_ms, pruned)
+        (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
+        if ranked := rank(request.request_id, list(scorer.candidates(terms))):
+            fleet.remember_plan(request.request_id, PlannedPrompt({match.fingerprint: variant.chain.chunks}, None))
+            return Plan(tuple(map(scorer.with_chain, ranked)), _pruned_counts(pruned), partial=True)
+    return None
 
 
 def _distinct_workers_first(ranked: Sequence[Candidate]) -> list[Candidate]:

@@ -33,6 +33,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Usage: common_pb2.Usage,
     protocol.Timings: common_pb2.Timings,
     protocol.TokenLogprobs: common_pb2.TokenLogprobs,
+    protocol.PromptLogprobs: common_pb2.PromptLogprobs,
     protocol.Candidate: common_pb2.Candidate,
     protocol.Offer: worker_pb2.Offer,
     protocol.Cancel: worker_pb2.Cancel,

@@ -1,7 +1,7 @@
 """Combines consecutive token messages of one request, so that the queue to a slow consumer stays short.
 
 Two messages merge only if the second starts at the token index where the first ends, and both or neither have logprobs.
-Usage is cumulative, so the merged message takes it from the second.
+Usage is cumulative, so the merged message takes it from the second. Only the first can have prompt logprobs.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def merge_token_deliveries(first: Delivery, second: Delivery) -> TokensDelivery 
     if not consecutive:
         return None
     tokens, logprobs = first.tokens + second.tokens, first.logprobs + second.logprobs
-    return replace(second, index=first.index, tokens=tokens, logprobs=logprobs, started=first.started + second.started)
+    return replace(first, usage=second.usage, tokens=tokens, logprobs=logprobs, started=first.started + second.started)
 
 
 def _extend(

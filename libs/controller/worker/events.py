@@ -11,12 +11,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from libs.controller.protocol import (
+    NO_PROMPT_LOGPROBS,
     AssignmentId,
     Cancel,
     DeclineReason,
     FinishReason,
     Offer,
     Pages,
+    PromptLogprobs,
     TierTokens,
     TokenLogprobs,
 )
@@ -125,6 +127,7 @@ class TokensSampled:
     assignment: AssignmentId
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +144,7 @@ class RunFailed:
 
     assignment: AssignmentId
     error: str
+    invalid: bool = False  # The request itself is at fault, so no other worker should try it.
 
 
 @dataclass(frozen=True, slots=True)

@@ -352,7 +352,8 @@ class WorkerMachine:
                     self._transition(state, Trigger.FINISHED, Phase.ENDING)
             case RunFailed():
                 if state := self._state_for(event.assignment, Trigger.RUN_FAILED, event):
-                    self._emit_result(state, ResultStatus.FAILED, error=event.error)
+                    status = ResultStatus.INVALID if event.invalid else ResultStatus.FAILED
+                    self._emit_result(state, status, error=event.error)
                     self._transition(state, Trigger.RUN_FAILED, Phase.ENDING)
             case Quiesced():
                 if state := self._state_for(event.assignment, Trigger.QUIESCED, event):
@@ -398,7 +399,8 @@ class WorkerMachine:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
-        if event.queue_ms > predicted + margin:
+        # A resumed stream goes to the front of the engine's queue, so the queue's length does not concern it.
+        if event.queue_ms > predicted + margin and not request.resumed:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
 
@@ -502,7 +504,16 @@ class WorkerMachine:
             timings = state.timings()
         index = state.next_index
         state.generated_tokens += len(event.tokens)
-        delta = Delta(state.offer.assignment, self.epoch, index, event.tokens, event.logprobs, state.usage(), timings)
+        delta = Delta(
+            state.offer.assignment,
+            self.epoch,
+            index,
+            event.tokens,
+            event.logprobs,
+            state.usage(),
+            timings,
+            event.prompt_logprobs,
+        )
         self._effects.append(EmitDelta(state.tunnel, delta))
         self._transition(state, Trigger.TOKENS, Phase.DECODING)
 

@@ -12,6 +12,7 @@ from libs.service import telemetry
 from services.ingress.errors import ApiError
 from services.ingress.metrics import RequestMetrics
 from services.ingress.text.output import OutputText
+from services.ingress.upstream.progress import TokenBatch
 from services.ingress.upstream.router_client import GenerationResult, RouterClient
 
 
@@ -93,16 +94,16 @@ async def _generate(
     started_at = last_token_at = clock()
     first_token_at: float | None = None
 
-    async def on_tokens(tokens: Sequence[int]) -> bool:
+    async def on_tokens(batch: TokenBatch) -> bool:
         nonlocal first_token_at, last_token_at
         now = clock()
         if first_token_at is None:
             first_token_at = now
             metrics.ttft.observe(now - started_at)
         else:
-            metrics.inter_token.observe((now - last_token_at) / len(tokens))
+            metrics.inter_token.observe((now - last_token_at) / len(batch.tokens))
         last_token_at = now
-        await emit(choice.output.feed(tokens))
+        await emit(choice.output.feed(batch.tokens))
         # Workers never see text, so the ingress must cancel the request when a stop string matches.
         return choice.output.stop_string is None
 

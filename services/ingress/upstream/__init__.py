@@ -1,5 +1,5 @@
 """The ingress's clients of other Segue services.
 
-`router_client` runs a generation over the connections in `router_tunnels`, and uses `progress` to resume it on another
-router after a failure. `model_directory` polls the catalog for the served models.
+`router_client` runs a generation over the connections in `router_tunnels`, and uses `progress` to resume it after each
+slice of a long output and after the loss of a router. `model_directory` polls the catalog for the served models.
 """

@@ -1,7 +1,7 @@
 """Run a generation request on a router, and fail over to another router without breaking the token stream.
 
 Each request is one route (a logical stream) on a multiplexed tunnel to a router. If the route or tunnel breaks, the
-request is resubmitted together with the tokens received so far.
+request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Usage
+from libs.contracts.segue.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
 from libs.contracts.segue.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
 from libs.counters import counter, gauge
 from libs.service.logs import get_logger
@@ -30,10 +30,10 @@ from libs.tunnel import (
     TunnelClosedError,
 )
 from services.ingress import errors
-from services.ingress.upstream.progress import DeliveryGapError, Progress
+from services.ingress.upstream.progress import DeliveryGapError, Progress, TokenBatch
 from services.ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
-TokenCallback = Callable[[Sequence[int]], Awaitable[bool]]
+TokenCallback = Callable[[TokenBatch], Awaitable[bool]]
 """Receives new tokens in order. Returning False stops the generation."""
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
@@ -56,10 +56,24 @@ class GenerationResult:
 
 
 @dataclass
+class SharedPrompt:
+    """Lets the choices of one prompt share its KV cache pages. Pass the same instance to `generate` for each.
+
+    The first choice computes the prompt. The others wait for its first token, and then ask for the same worker.
+    """
+
+    claimed: bool = False
+    computed: asyncio.Event = field(default_factory=asyncio.Event)
+    worker: str = ""
+    logprobs: Sequence[TokenLogprobs] = ()
+
+
+@dataclass
 class RouterClientCounters:
     """Exported as `segue_ingress_upstream_*`."""
 
-    submissions: int = counter("Requests submitted to a router, including resubmissions")
+    submissions: int = counter("Requests submitted to a router, including resubmissions and slices")
+    slices: int = counter("Slices of long outputs, not counting the first of each request")
     resubmissions: int = counter("Requests resubmitted after the loss of a router")
     cancels: int = counter("Cancellations sent to a router")
     duplicate_tokens: int = counter("Tokens dropped because they had already been delivered")
@@ -75,6 +89,10 @@ class _RouterFullError(Exception):
     """The router or its tunnel has no capacity for another request."""
 
 
+class _SliceTooLongError(Exception):
+    """No worker can hold the slice, which must be submitted again with fewer tokens."""
+
+
 class RouterClient:
     """Submit generation requests to the connected routers.
 
@@ -82,55 +100,86 @@ class RouterClient:
         tunnels: The connections to the routers.
         router_wait_s: Maximum wait for a connection when no router is connected.
         max_router_losses: Maximum number of failovers per request.
+        slice_tokens: Maximum output tokens of one submission.
     """
 
-    def __init__(self, tunnels: RouterTunnels, *, router_wait_s: float, max_router_losses: int) -> None:
+    def __init__(
+        self, tunnels: RouterTunnels, *, router_wait_s: float, max_router_losses: int, slice_tokens: int
+    ) -> None:
         self.counters = RouterClientCounters()
         self._tunnels = tunnels
         self._router_wait_s = router_wait_s
         self._max_router_losses = max_router_losses
+        self._slice_tokens = slice_tokens
 
-    async def generate(self, request: GenerationRequest, on_tokens: TokenCallback) -> GenerationResult:
+    async def generate(
+        self, request: GenerationRequest, on_tokens: TokenCallback, shared_prompt: SharedPrompt | None = None
+    ) -> GenerationResult:
         """Run `request` and pass each token to `on_tokens` exactly once.
 
-        Cancelling this coroutine cancels the request at the router and its worker.
+        The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
+        output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
+        router and its worker.
 
         Raises:
             ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
         """
-        deadline = asyncio.get_running_loop().time() + request.deadline_ms / 1_000
-        progress = Progress(request)
+        shared = shared_prompt or SharedPrompt()
+        if shared.claimed:
+            await shared.computed.wait()  # The first choice's deadline bounds this wait.
+            request = _following(request, shared)
+        shared.claimed = True
+        progress = Progress(request, self._slice_tokens)
+
+        async def on_batch(batch: TokenBatch) -> bool:
+            if not shared.computed.is_set():
+                shared.worker = progress.attempts[-1].worker if progress.attempts else ""
+                shared.logprobs = batch.prompt_logprobs
+                shared.computed.set()
+            elif shared.logprobs and len(progress.delivered) == len(batch.tokens):
+                batch = replace(batch, prompt_logprobs=shared.logprobs)
+            return await on_tokens(batch)
+
         self.counters.active += 1
         try:
-            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
-                routers_used = await self._run_with_failover(progress, on_tokens, deadline)
-        except TimeoutError:
-            if timeout.expired():
-                raise errors.deadline_exceeded(request.deadline_ms / 1_000) from None
-            raise
+            while await self._run_slice(progress, on_batch) and progress.next_slice():
+                self.counters.slices += 1
         finally:
+            shared.computed.set()
             self.counters.active -= 1
             self.counters.duplicate_tokens += progress.duplicate_tokens
-        return GenerationResult(progress.usage, progress.attempts, routers_used)
+        return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
-    async def _run_with_failover(self, progress: Progress, on_tokens: TokenCallback, deadline: float) -> int:
-        """Submit the request until it finishes, and return the number of routers used."""
+    async def _run_slice(self, progress: Progress, on_tokens: TokenCallback) -> bool:
+        """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation."""
+        timeout_s = progress.request.deadline_ms / 1_000
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
+                return await self._run_with_failover(progress, on_tokens, deadline)
+        except TimeoutError:
+            if timeout.expired():
+                raise errors.deadline_exceeded(timeout_s) from None
+            raise
+
+    async def _run_with_failover(self, progress: Progress, on_tokens: TokenCallback, deadline: float) -> bool:
         tunnel: Tunnel | None = None
-        losses = 0
-        while progress.finish_reason is None:
-            if losses > self._max_router_losses:
+        lost_router = False
+        while not progress.slice_finished:
+            if (losses := progress.routers_used - 1) > self._max_router_losses:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
                 tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel)
             except NoRouterError as error:
                 raise errors.unavailable(f"No router is connected: {error}.") from None
             self.counters.submissions += 1
-            if losses:
+            if lost_router:
                 self.counters.resubmissions += 1
             try:
                 route = await self._submit(tunnel, progress, deadline)
-                await self._receive_deliveries(route, progress, on_tokens)
-                return losses + 1
+                return await self._receive_deliveries(route, progress, on_tokens)
+            except _SliceTooLongError:
+                continue
             except (_RouterLostError, TunnelClosedError) as error:
                 log.warning(
                     "request lost its router",
@@ -139,13 +188,13 @@ class RouterClient:
                     reason=str(error),
                 )
                 progress.router_lost()
-                losses += 1
+                lost_router = True
             except _RouterFullError as error:
                 if not progress.delivered:
                     raise errors.overloaded(str(error), 1.0) from None
                 # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
-        return losses  # The last router was lost after it delivered the final token.
+        return True
 
     async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float) -> Route:
         remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
@@ -157,8 +206,8 @@ class RouterClient:
         except (ChannelFullError, TooManyRoutesError) as error:
             raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
 
-    async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> None:
-        """Read the route until the request ends or `on_tokens` stops it, then close the route."""
+    async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> bool:
+        """Read the route until the slice ends (True) or `on_tokens` stops it (False), then close the route."""
         ended_at_router = False
         delivered_before = len(progress.delivered)
         try:
@@ -166,15 +215,18 @@ class RouterClient:
                 delivery = AttachMessage.FromString(await route.receive()).delivery
                 match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     case "tokens":
-                        new_tokens = progress.add_delivery(delivery.tokens)
-                        if new_tokens and not await on_tokens(new_tokens):
-                            return
+                        batch = progress.add_delivery(delivery.tokens)
+                        if batch.tokens and not await on_tokens(batch):
+                            return False
                     case "completed":
                         ended_at_router = True
                         progress.update_usage(delivery.completed.usage)
-                        return
+                        return True
                     case "error":
                         ended_at_router = True
+                        too_long = _STATUS_CODES.get(delivery.error.code) is grpc.StatusCode.OUT_OF_RANGE
+                        if too_long and progress.shorten_slices():
+                            raise _SliceTooLongError
                         raise _to_api_error(delivery.error, progress.request)
                     case "cancelled":
                         ended_at_router = True
@@ -203,6 +255,16 @@ class RouterClient:
         message = AttachMessage(cancel=CancelRequest(request_id=request_id))
         with suppress(RouteClosedError, ChannelFullError):  # Closing the route also cancels the request.
             route.try_send(message.SerializeToString())
+
+
+def _following(request: GenerationRequest, shared: SharedPrompt) -> GenerationRequest:
+    """Return a copy of a later choice's request that reuses the work of the first choice."""
+    follower = GenerationRequest()
+    follower.CopyFrom(request)
+    follower.preferred_worker = shared.worker
+    if shared.logprobs:
+        follower.sampling.prompt_logprobs = 0
+    return follower
 
 
 def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:

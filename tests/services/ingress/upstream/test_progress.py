@@ -19,7 +19,7 @@ OUTPUT = [20, 21, 22, 23, 24, 25, 26, 27, 28, 29]
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 6), st.booleans()), max_size=30))
 def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int, bool]]) -> None:
-    progress, received = Progress(REQUEST), []
+    progress, received = Progress(REQUEST, 10), []
     for index, count, lost in arrivals:
         if lost:
             progress.router_lost()
@@ -29,7 +29,7 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
             assert sent.request.max_new_tokens + sent.delivered == 10
             assert (sent.request.deadline_ms, sent.request.sampling.seed) == (50, 4)
         try:
-            received += progress.add_delivery(TokensDelivery(index=index, tokens=OUTPUT[index : index + count]))
+            received += progress.add_delivery(TokensDelivery(index=index, tokens=OUTPUT[index : index + count])).tokens
         except DeliveryGapError:
             assert index > len(received)
         assert received == progress.delivered == OUTPUT[: len(received)]
@@ -37,17 +37,17 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
 
 
 def test_finish_reason_follows_from_the_tokens() -> None:
-    progress = Progress(REQUEST)
+    progress = Progress(REQUEST, 10)
     assert progress.finish_reason is None
     progress.add_delivery(TokensDelivery(index=0, tokens=OUTPUT))
     assert progress.finish_reason == FinishReason.FINISH_REASON_LENGTH
-    stopped = Progress(REQUEST)
+    stopped = Progress(REQUEST, 10)
     stopped.add_delivery(TokensDelivery(index=0, tokens=[20, 1]))
     assert stopped.finish_reason == FinishReason.FINISH_REASON_STOP
 
 
 def test_usage_comes_from_the_first_router_that_delivered() -> None:
-    progress = Progress(REQUEST)
+    progress = Progress(REQUEST, 10)
     progress.update_usage(Usage(cached_tokens=1))
     progress.router_lost()  # No token has arrived, so the next router's usage counts.
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], usage=Usage(cached_tokens=2)))
@@ -60,7 +60,7 @@ def test_usage_comes_from_the_first_router_that_delivered() -> None:
 
 
 def test_resubmission_pins_the_model_variant() -> None:
-    progress = Progress(REQUEST)
+    progress = Progress(REQUEST, 10)
     assert progress.submission(50).fingerprint == ""
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
     progress.router_lost()
@@ -70,7 +70,7 @@ def test_resubmission_pins_the_model_variant() -> None:
 
 
 def test_expired_deadline_is_not_sent_as_zero() -> None:
-    assert Progress(REQUEST).submission(-5).request.deadline_ms == 1
+    assert Progress(REQUEST, 10).submission(-5).request.deadline_ms == 1
 
 
 def delivery(request_id: str = "r", **event: object) -> bytes:
