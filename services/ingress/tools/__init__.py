@@ -1,8 +1,11 @@
 """Tool calls, reasoning and structured output (docs/api/tools.md).
 
-- `constraints` holds what a request may demand of an answer.
-- `formats` finds out from the chat template how a model spells tool calls and reasoning.
-- `grammar` builds the llguidance grammar that workers enforce, with JSON schemas prepared by `schemas`.
-- `checker` compiles each grammar in a child process, `checker_process`, before any worker sees it.
-- `parser` splits generated text into content, reasoning and tool calls.
+Before generation:
+
+- `constraints` holds what a request may demand, and `formats` how model families spell tool calls.
+- `detection` reads a model's format from its chat template and combines it with the request into a `plan`.
+- `grammar` turns the plan into the llguidance grammar that workers enforce, with JSON schemas prepared by `schemas`.
+- `compiler` has that done and checked in a child process, `compiler_process`, because the input is untrusted.
+
+During generation, `parser` reads the text through a `scanner` and splits it into `deltas`.
 """
