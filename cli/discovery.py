@@ -7,13 +7,14 @@ while it runs. The kernel releases the lock even after `kill -9`, so an unlocked
 from __future__ import annotations
 
 import fcntl
-import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from pydantic import BaseModel
+
+from cli.embedded.state import user_cache
 
 DEFAULT_STATE = Path(".segue")
 
@@ -95,4 +96,4 @@ def find_cluster(option: str) -> LocalCluster:
 
 
 def _records_folder() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "segue" / "clusters"
+    return user_cache() / "clusters"

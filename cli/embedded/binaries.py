@@ -15,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from cli.embedded.state import user_cache
+
 _INSTALLER = Path(__file__).with_name("conda_install.py")
 _INSTALL_TIMEOUT_S = 900.0
 
@@ -46,7 +48,7 @@ class BinaryNotFoundError(RuntimeError):
 
 def cache_dir() -> Path:
     """Return the folder of installed programs, `$XDG_CACHE_HOME/segue/programs`."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "segue" / "programs"
+    return user_cache() / "programs"
 
 
 async def ensure(program: Program, progress: Callable[[str, float], None] | None = None) -> Path:

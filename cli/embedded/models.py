@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
+
+from cli.embedded.state import user_cache
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 """The hub id that `segue up` serves unless another model is given."""
@@ -28,7 +29,7 @@ class ModelUnavailableError(RuntimeError):
 
 def default_cache() -> Path:
     """Return the folder of converted models, `$XDG_CACHE_HOME/segue/models`, which all local clusters share."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "segue" / "models"
+    return user_cache() / "models"
 
 
 def served_name(model: str) -> str:

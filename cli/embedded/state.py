@@ -7,6 +7,8 @@ The folder contains:
     logs/            one log file per process, written by `segue up`
     tenant.secret    the secret from which tenant salts, and therefore all chunk hashes, are derived
     lock             locked while a cluster uses the folder
+
+Programs, models and the addresses of running clusters are shared by all clusters, and live in `user_cache()` instead.
 """
 
 from __future__ import annotations
@@ -24,6 +26,11 @@ _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "l
 
 class StateFolderError(RuntimeError):
     """The state folder cannot be used. The message includes the remedy."""
+
+
+def user_cache() -> Path:
+    """Return the absolute path of `$XDG_CACHE_HOME/segue`, which is `~/.cache/segue` by default."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "segue"
 
 
 @contextmanager
