@@ -1,7 +1,7 @@
 """The `segue` command line.
 
-`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `cache`, `decisions` and `sim` each implement one.
-`embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the commands that
+`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `keys`, `cache`, `decisions` and `sim` each implement
+one. `embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the commands that
 call a service. `exactness` and `reference` compare generated tokens with transformers.
 """
 

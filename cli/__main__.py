@@ -17,8 +17,10 @@ from cli.decisions.app import app as decision_commands
 from cli.discovery import DEFAULT_STATE
 from cli.embedded.cluster import ClusterSpec
 from cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
+from cli.keys.app import app as key_commands
 from cli.sim.app import app as sim_commands
 from cli.top.command import top as top_command
+from services.ingress.tenants import keys_file
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -27,6 +29,7 @@ app = typer.Typer(
     help="Serve open-weight language models behind an OpenAI-compatible API, with a KV cache that outlives workers.",
 )
 
+app.add_typer(key_commands, name="keys")
 app.add_typer(cache_commands, name="cache")
 app.add_typer(decision_commands, name="decisions")
 app.add_typer(sim_commands, name="sim")
@@ -58,6 +61,16 @@ Threads = Annotated[
 State = Annotated[Path, typer.Option(metavar="FOLDER", help="Folder for the cluster's data and logs.")]
 Fresh = Annotated[bool, typer.Option("--fresh", help="Delete everything in the state folder first.")]
 Otlp = Annotated[str | None, typer.Option(metavar="URL", help="OTLP/gRPC collector for traces, as http://HOST:PORT.")]
+
+
+def _keys_file(path: Path | None) -> Path | None:
+    """Check the file now, because the ingress starts only after the models are downloaded."""
+    if path is not None:
+        try:
+            keys_file.parse(path, keys_file.read_text(path))
+        except keys_file.KeysFileError as error:
+            raise typer.BadParameter(f"{error}: correct it, or write a new one with `segue keys create`") from None
+    return path
 
 
 def _print_version(requested: bool) -> None:
@@ -96,6 +109,16 @@ def up(
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
     ] = None,
+    keys: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            envvar="SEGUE_INGRESS_KEYS_FILE",
+            callback=_keys_file,
+            help="Require the API keys in this file from `segue keys`.",
+            show_default="no key is required",
+        ),
+    ] = None,
     state: State = DEFAULT_STATE,
     fresh: Fresh = False,
     otlp: Otlp = None,
@@ -112,6 +135,7 @@ def up(
         echo=echo,
         chat_templates=tuple(chat_template or ()),
         otlp_endpoint=otlp,
+        ingress_settings={"keys_file": str(keys.absolute())} if keys else {},
     )
     raise typer.Exit(up_command.run(spec, fresh=fresh, verbose=verbose))
 

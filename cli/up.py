@@ -34,8 +34,9 @@ def curl_example(cluster: Cluster, model: str) -> str:
     """Return a chat request that can be pasted into a shell."""
     messages = [{"role": "user", "content": "Why is the sea salty?"}]
     body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": 64}
+    authorization = ' -H "Authorization: Bearer $SEGUE_API_KEY"' if _requires_key(cluster) else ""
     return (
-        f"curl {cluster.base_url}/chat/completions -H 'Content-Type: application/json' \\\n"
+        f"curl {cluster.base_url}/chat/completions{authorization} -H 'Content-Type: application/json' \\\n"
         f"  -d {shlex.quote(json.dumps(body))}"
     )
 
@@ -151,13 +152,18 @@ def _summary(cluster: Cluster, log_folder: Path) -> str:
     table = "\n".join(f"  {label:<10}{value}" for label, value in rows.items())
     # `make up` runs this command from a virtual environment that the user has not activated.
     segue = "segue" if shutil.which("segue") else _short_path(Path(sys.executable).with_name("segue"))
+    condition = ", after `export SEGUE_API_KEY=<your key>`" if _requires_key(cluster) else ""
     return (
         f"\nSegue is ready. Ctrl-C stops it.\n\n{table}\n\n"
-        "Try these in another terminal:\n\n"
+        f"Try these in another terminal{condition}:\n\n"
         f"{segue} chat        # chat, and see what each turn reused\n"
         f"{segue} cache ls    # list the stored KV cache\n"
         f"{curl_example(cluster, next(iter(cluster.model_folders)))}\n"
     )
+
+
+def _requires_key(cluster: Cluster) -> bool:
+    return "keys_file" in cluster.spec.ingress_settings
 
 
 def _short_path(path: Path) -> str:

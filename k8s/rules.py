@@ -18,7 +18,11 @@ Object = dict[str, Any]
 Problems = Iterator[str]
 
 WORKLOADS = ("Deployment", "StatefulSet", "DaemonSet", "Job")
-PROVIDED_SECRETS = {"segue-tenant": {"tenant-secret"}, "segue-s3": {"access-key", "secret-key"}}
+PROVIDED_SECRETS = {
+    "segue-tenant": {"tenant-secret"},
+    "segue-s3": {"access-key", "secret-key"},
+    "segue-keys": {"keys.toml"},
+}
 """The Secrets, with their keys, that the operator creates by hand (docs/deploy.md)."""
 
 _SECRET_PLACEHOLDER = "0" * 64

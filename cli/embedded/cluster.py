@@ -7,7 +7,6 @@ process that is restarted comes back at its previous address. `run_cluster` is t
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import urllib.request
 from collections.abc import AsyncIterator, Mapping
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import grpc.aio
+from prometheus_client.parser import text_string_to_metric_families
 
 from cli.embedded.binaries import BinaryNotFoundError, ensure
 from cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
@@ -62,6 +62,7 @@ class ClusterSpec:
         chat_templates: NAME=FILE overrides for the ingress.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
         router_settings: Further router settings by name.
+        ingress_settings: Further ingress settings by name.
         restart: Whether crashed processes are restarted.
     """
 
@@ -78,6 +79,7 @@ class ClusterSpec:
     chat_templates: tuple[str, ...] = ()
     worker_settings: Mapping[str, str] = field(default_factory=dict)
     router_settings: Mapping[str, str] = field(default_factory=dict)
+    ingress_settings: Mapping[str, str] = field(default_factory=dict)
     restart: bool = True
 
 
@@ -231,6 +233,7 @@ class Cluster:
             "models": ",".join(f"{name}={folder}" for name, folder in self.model_folders.items()),
             "tenant_secret": self.tenant_secret,
             "chat_template": ",".join(self.spec.chat_templates),
+            **self.spec.ingress_settings,
         }
         self.ingress = self._spawn("ingress", self._ingress_address, settings)
 
@@ -246,7 +249,7 @@ class Cluster:
                 if await _connected_workers(target) >= set(self.workers):
                     break
         async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
-            if await asyncio.to_thread(_listed_models, self.base_url) >= set(self.model_folders):
+            if await asyncio.to_thread(_count_served_models, self.metrics_urls["ingress"]) >= len(self.model_folders):
                 break
 
 
@@ -287,6 +290,8 @@ async def _connected_workers(router_target: str) -> set[str]:
     return {status.endpoint.worker for status in response.workers if status.listed and status.heartbeat.sequence}
 
 
-def _listed_models(base_url: str) -> set[str]:
-    with urllib.request.urlopen(f"{base_url}/models", timeout=_CALL_TIMEOUT_S) as response:  # noqa: S310
-        return {model["id"] for model in json.load(response)["data"]}
+def _count_served_models(ingress_metrics_url: str) -> int:
+    """Read the number from the metrics, because `/v1/models` may require an API key."""
+    with urllib.request.urlopen(ingress_metrics_url, timeout=_CALL_TIMEOUT_S) as response:  # noqa: S310
+        families = {family.name: family for family in text_string_to_metric_families(response.read().decode())}
+    return int(families["segue_ingress_models_served"].samples[0].value)

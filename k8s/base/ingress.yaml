@@ -127,7 +127,16 @@ spec:
             - name: models
               mountPath: /models
               readOnly: true
+            # A subPath mount would not receive updates of the Secret.
+            - name: keys
+              mountPath: /etc/segue/keys
+              readOnly: true
       volumes:
+        # Used if SEGUE_INGRESS_KEYS_FILE is set (docs/api/tenants.md).
+        - name: keys
+          secret:
+            secretName: segue-keys
+            optional: true
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi

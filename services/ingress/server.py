@@ -6,7 +6,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from libs.continuation.errors import IdentityError
 from libs.service.channel import open_channel
 from libs.service.errors import StartError
 from libs.service.lifecycle import Service
@@ -18,7 +17,8 @@ from services.ingress.metrics import RequestMetrics
 from services.ingress.openai.app import build_app
 from services.ingress.openai.context import ApiContext
 from services.ingress.settings import IngressSettings, paths_by_name
-from services.ingress.tenants import Tenants, read_keys
+from services.ingress.tenants import Tenants
+from services.ingress.tenants.keys_file import KeysFileError
 from services.ingress.text.model_files import ModelFilesError
 from services.ingress.text.token_cache import TokenCache
 from services.ingress.text.tokenizer import ModelTokenizer
@@ -111,7 +111,10 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     service.metrics.export("router_tunnels", tunnels.counters)
     service.metrics.export("upstream", api.router_client.counters)
     service.metrics.export("models", api.directory.counters)
+    service.metrics.export("keys", tenants.key_counters)
+    service.metrics.export("rate_limited", tenants.rate_limit_counters)
 
+    service.spawn(tenants.run(), "keys file reload")
     service.spawn(tunnels.run(), "router tunnels")
     await api.directory.load(settings.catalog_wait_s, settings.catalog)
     service.spawn(api.directory.run(), "model refresh")
@@ -125,9 +128,9 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
 
 def _load_tenants(settings: IngressSettings) -> Tenants:
     try:
-        return Tenants(settings.tenant_secret_bytes, read_keys(settings.keys_file) if settings.keys_file else None)
-    except IdentityError as error:
-        raise StartError(str(error), remedy="correct the settings `tenant_secret` and `keys_file`") from None
+        return Tenants(settings.tenant_secret_bytes, settings.keys_file)
+    except KeysFileError as error:
+        raise StartError(str(error), remedy="correct it, or write a new one with `segue keys create`") from None
 
 
 async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenizer]:

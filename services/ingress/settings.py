@@ -65,7 +65,7 @@ class IngressSettings(ServiceSettings):
     )
     keys_file: Path | None = Field(
         None,
-        description="TOML or JSON file that maps sha256:KEY_DIGEST to a tenant id; if unset, no API key is required",
+        description="API keys and rate limits from `segue keys`, reloaded on change; if unset, no key is required",
     )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(

@@ -140,3 +140,26 @@ async def test_ctrl_c_during_the_start_leaves_no_process() -> None:
         await up.wait_for_output("starting the catalog")
         assert await up.stop(signal.SIGINT) == 130
     assert "interrupted" in up.output
+
+
+@pytest.mark.slow
+async def test_keys_are_required_limited_and_revoked_without_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def keys(*arguments: str) -> str:
+        result = await run_command([*SEGUE, "keys", *arguments], TIMEOUT_S)
+        assert result.code == 0, result.output
+        return result.stdout.strip()
+
+    async def wait_for_reply(text: str) -> None:
+        async for _ in poll(f"the curl example prints {text}"):
+            if text in (await run_command(["bash", "-c", example[0]], TIMEOUT_S)).stdout:
+                break
+
+    monkeypatch.setenv("SEGUE_API_KEY", key := await keys("create", "alice"))
+    async with segue_up("--keys", "keys.toml", "--workers", "1") as up:
+        example = await up.wait_for_output(CURL_EXAMPLE)
+        await wait_for_reply("choices")
+        await keys("limit", "alice", "--requests-per-minute", "1")
+        await wait_for_reply("rate_limit_exceeded")
+        await keys("revoke", key)
+        await wait_for_reply("invalid_api_key")
+        assert await up.stop(signal.SIGINT) == 0

@@ -93,6 +93,7 @@ async def deploy(
     threads: int | None = None,
     worker_settings: Mapping[str, str] | None = None,
     router_settings: Mapping[str, str] | None = None,
+    ingress_settings: Mapping[str, str] | None = None,
     restart: bool = True,
     sink: Sink | None = None,
 ) -> AsyncIterator[Deployment]:
@@ -110,6 +111,7 @@ async def deploy(
                 otlp_endpoint=spans.endpoint,
                 worker_settings=worker_settings or {},
                 router_settings=router_settings or {},
+                ingress_settings=ingress_settings or {},
                 restart=restart,
             )
             # Reusing an idle connection would race with the server's keep-alive timeout on a busy machine.

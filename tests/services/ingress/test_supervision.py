@@ -28,6 +28,7 @@ def crash(*_: object) -> NoReturn:
         "upstream.router_tunnels.RouterTunnels._run_tunnel",
         "upstream.router_tunnels.RouterTunnels.wait_for_change",
         "upstream.model_directory.ModelDirectory._update",
+        "tenants.registry.Tenants.reload",
         "http.server._Server.on_tick",
     ],
 )

@@ -1,0 +1,1 @@
+"""`segue keys`: manage API keys and rate limits. `app` declares the commands, and `editor` rewrites the keys file."""

@@ -1,0 +1,133 @@
+"""`segue keys`, checked by loading its file as the ingress does."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from cli.keys.app import app
+from cli.keys.editor import edit
+from services.ingress.tenants import Tenants
+from services.ingress.tenants.keys_file import KeysFile, Limits, key_digest, parse
+
+FILE = Path("keys.toml")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("SEGUE_INGRESS_KEYS_FILE", raising=False)
+
+
+def keys(command: str) -> str:
+    result = CliRunner().invoke(app, command, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout.strip()
+
+
+def error_of(command: str) -> str:
+    result = CliRunner().invoke(app, command, catch_exceptions=False)
+    assert (result.exit_code, result.stdout) == (1, "")
+    return result.stderr
+
+
+def load() -> KeysFile:
+    return parse(FILE, FILE.read_text())
+
+
+@pytest.mark.parametrize("path", [FILE, Path("new/keys.json")])
+def test_a_created_key_works_and_is_not_stored(path: Path) -> None:
+    key = keys(f"create alice --file {path}")
+    assert Tenants(bytes(32), path).authenticate(f"Bearer {key}").id == "alice"
+    assert key not in path.read_text() + keys(f"list --file {path}")
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert list(path.parent.iterdir()) == [path]
+
+
+def test_keys_are_revoked_by_id_by_value_or_by_tenant() -> None:
+    _, second, *others = [keys(f"create {tenant}") for tenant in ("alice", "alice", "bob", "bob")]
+    first_id = json.loads(keys("list --json"))[0]["keys"][0]
+    assert first_id in keys("list")
+    keys(f"revoke {first_id}")
+    keys(f"revoke {second}")
+    assert list(load().keys) == [key_digest(key) for key in others]
+    keys("revoke --tenant bob")
+    assert load().keys == {}
+
+
+def test_limits_change_one_at_a_time() -> None:
+    for tenant in ("a@example.org", "bob"):
+        keys(f"create {tenant}")
+        keys(f"limit {tenant} --requests-per-minute 5 --tokens-per-minute 100")
+    keys("limit bob --requests-per-minute none --concurrent-requests 2")
+    assert load().limits == {"a@example.org": Limits(5, 100, None), "bob": Limits(None, 100, 2)}
+    keys("limit bob --tokens-per-minute none --concurrent-requests none")
+    assert list(load().limits) == ["a@example.org"]
+
+
+@pytest.mark.parametrize("heading", ["", "[keys]\n"])
+def test_a_handwritten_file_is_hashed_and_keeps_its_comments(heading: str) -> None:
+    FILE.write_text(f'# Production\n{heading}sk-1 = "alice"\n[limits.alice]\ntokens_per_minute = 9 # Trial')
+    key = keys("create bob")
+    assert load() == KeysFile({key_digest("sk-1"): "alice", key_digest(key): "bob"}, {"alice": Limits(None, 9)}, 0)
+    assert "# Production" in FILE.read_text() and "# Trial" in FILE.read_text()
+
+
+def test_a_symlink_is_followed() -> None:
+    FILE.symlink_to("real.toml")
+    keys("create alice")
+    assert FILE.is_symlink() and load().keys
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("create ''", "not a tenant id"),
+        ("revoke", "either a key or --tenant"),
+        ("revoke ''", "no such key"),
+        ("revoke --tenant bob", "no key of tenant 'bob'"),
+        ("limit bob --tokens-per-minute 1", "no tenant 'bob'"),
+        ("limit alice --tokens-per-minute 0", "not a limit"),
+        ("limit alice", "give --requests-per-minute"),
+        ("list --file other.toml", "segue keys create"),
+        ("create bob --file keys.toml/nested", "cannot be written"),
+    ],
+)
+def test_mistakes_change_nothing(command: str, message: str) -> None:
+    keys("create alice")
+    before = FILE.read_text()
+    assert message in error_of(command)
+    assert FILE.read_text() == before
+
+
+def test_a_broken_file_is_not_overwritten() -> None:
+    FILE.write_text("[keys")
+    assert "not valid TOML" in error_of("create alice")
+    assert FILE.read_text() == "[keys"
+
+
+def test_a_full_disk_leaves_the_old_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fsync(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    keys("create alice")
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert "No space left" in error_of("create bob")
+    assert list(load().keys.values()) == ["alice"] and list(Path().iterdir()) == [FILE]
+
+
+def test_concurrent_edits_are_all_kept() -> None:
+    def add(number: int) -> None:
+        with edit(FILE, create=True) as draft:
+            draft.keys[key_digest(str(number))] = "alice"
+        assert key_digest(str(number)) in load().keys
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(add, range(16)))
+    assert len(load().keys) == 16
