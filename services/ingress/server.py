@@ -142,7 +142,9 @@ async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenize
     tokenizers = {}
     for name, folder in folders.items():
         try:
-            tokenizers[name] = await asyncio.to_thread(ModelTokenizer.load, name, folder, templates.get(name))
+            tokenizers[name] = await asyncio.to_thread(
+                ModelTokenizer.load, name, folder, templates.get(name), settings.chat_template_date
+            )
         except ModelFilesError as error:
             raise StartError(f"model {name} cannot be loaded: {error}", remedy="correct the setting `models`") from None
     return tokenizers

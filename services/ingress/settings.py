@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import date
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -59,6 +60,9 @@ class IngressSettings(ServiceSettings):
     )
     chat_template: tuple[NamedPath, ...] = Field(
         (), description="Jinja chat templates that override the models' own, as NAME=FILE"
+    )
+    chat_template_date: date | None = Field(
+        None, description="Date that chat templates see, as YYYY-MM-DD; if unset, dated prompts change at midnight"
     )
     tenant_secret: Annotated[SecretStr, AfterValidator(_check_secret)] = Field(
         description="64 hex digits from which tenant cache salts are derived; changing it invalidates all KV cache"

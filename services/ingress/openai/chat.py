@@ -17,7 +17,9 @@ from services.ingress.openai.router_request import build_router_request
 from services.ingress.openai.validation import parse_body
 from services.ingress.tenants import Tenant
 from services.ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt, cache_turn
-from services.ingress.text.chat_template import TemplateMessage, TemplateRenderError
+from services.ingress.text.chat_template import TemplateRenderError
+from services.ingress.text.messages import Conversation
+from services.ingress.text.messages import Message as TemplateMessage
 from services.ingress.text.output import OutputText
 from services.ingress.text.token_cache import CacheScope
 from services.ingress.upstream.model_directory import ServedModel
@@ -41,7 +43,9 @@ async def _chat(
     output = OutputText(model.tokenizer.token_bytes, body.stop_strings, request.stop_token_ids)
     response = await generate_response(api, exchange, body, [Choice(request, output, prompt.spliced_tokens)])
     # The next turn must repeat these exact token ids to hit the worker's prefix cache.
-    cache_turn(model.tokenizer, api.token_cache, scope, prompt, output.text, output.ids)
+    await cache_turn(
+        model.tokenizer, api.token_cache, scope, prompt, TemplateMessage("assistant", output.text), output.ids
+    )
     return response
 
 
@@ -56,19 +60,19 @@ async def tokenize_messages(
     meter = PromptMeter(model.max_context, "messages", memory)
     template_messages = [_template_message(message) for message in messages]
     try:
-        return await build_chat_prompt(model.tokenizer, api.token_cache, scope, template_messages, meter)
+        return await build_chat_prompt(model.tokenizer, api.token_cache, scope, Conversation(template_messages), meter)
     except (NoChatTemplateError, TemplateRenderError) as error:
         raise bad_request(f"Invalid 'messages': {error}.", "messages", "invalid_value") from None
 
 
 def _template_message(message: Message) -> TemplateMessage:
     # `developer` is OpenAI's newer name for `system`, and chat templates do not recognize it.
-    return {"role": "system" if message.role == "developer" else message.role, "content": message.text}
+    return TemplateMessage("system" if message.role == "developer" else message.role, message.text)
 
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
     if prompt.cache_entry is not None:
         counters.token_cache_hits += 1
         counters.token_cache_spliced_tokens += prompt.spliced_tokens
-    elif any(message["role"] == "assistant" for message in prompt.messages):  # A first turn cannot hit.
+    elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.
         counters.token_cache_misses += 1

@@ -1,105 +1,139 @@
-"""Render a model's Jinja chat template like transformers' `apply_chat_template`, without importing transformers.
+"""Render a conversation with a model's chat template (docs/api/prompts.md).
 
-The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
-was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data.
+Templates do not declare what they support, so each is probed with short conversations when it is loaded.
+`template_fallbacks` supplies the features that turn out to be missing.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
-from datetime import datetime
-from typing import Any
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import date
+from typing import Literal
 
-import jinja2
-import jinja2.ext
-from jinja2.sandbox import ImmutableSandboxedEnvironment
+from services.ingress.text import template_fallbacks as fallbacks
+from services.ingress.text.control_tokens import ControlTokens
+from services.ingress.text.jinja import JinjaTemplate, TemplateRenderError
+from services.ingress.text.messages import Conversation, Message, Tool, ToolCall
+from services.ingress.text.model_files import ModelFiles
+from services.ingress.text.template_input import TemplateData, TemplateInput
 
-TemplateMessage = Mapping[str, str]
-"""A chat message with the keys `role` and `content`."""
+__all__ = ["CallFormatName", "ChatTemplate", "TemplateRenderError"]
 
+CallFormatName = Literal["hermes", "llama3", "mistral", "mistral_args"]
 
-class TemplateRenderError(ValueError):
-    """The template failed on a conversation, for example because its roles do not alternate."""
-
-
-class InvalidTemplateError(ValueError):
-    """The template has a syntax error."""
+_TOOL = Tool("probe", "probe-tool", {"type": "object", "properties": {"x": {"type": "integer", "description": "x"}}})
+_CALL = ToolCall("123456789", "probe", '{"x": 1}')
+_QUESTION = Message("user", "probe-question")
+_RESULT = Message("tool", "probe-result", tool_call_id=_CALL.id)
+# How each format writes `_CALL`, without whitespace.
+_CALL_PATTERNS: dict[CallFormatName, str] = {
+    "hermes": r'<tool_call>\{"name":"probe","arguments":\{"x":1\}\}</tool_call>',
+    "llama3": r'\|>\{"name":"probe","parameters":\{"x":1\}\}',
+    "mistral": r'\[TOOL_CALLS\]\[\{"name":"probe","arguments":\{"x":1\}',
+    "mistral_args": r'\[TOOL_CALLS\]probe(\[CALL_ID\]\d+)?\[ARGS\]\{"x":1\}',
+}
+_CONTINUE_TAG = "SEGUE_CONTINUES_HERE"
 
 
 class ChatTemplate:
-    """A compiled chat template.
+    """A model's chat templates and their abilities.
 
     Args:
-        source: The Jinja source.
-        special_tokens: Template variables such as `bos_token`, and their text.
+        files: The model's files, which must include a chat template.
+        control_tokens: The tokens that only the template may write.
+        today: The date that templates see, or None for the current one.
+
+    Attributes:
+        source: The Jinja source that is used when there are tools.
+        call_format: The format in which prompts ask the model to call tools.
+        splits_calls: Whether parallel calls are rendered as one turn each.
 
     Raises:
-        InvalidTemplateError: If the source does not compile.
+        InvalidTemplateError: If a template does not compile.
     """
 
-    def __init__(self, source: str, special_tokens: Mapping[str, str]) -> None:
-        self.source = source
-        self._special_tokens = dict(special_tokens)
-        try:
-            self._template = _ENVIRONMENT.from_string(source)
-        except jinja2.TemplateSyntaxError as error:
-            raise InvalidTemplateError(f"line {error.lineno}: {error.message}") from error
+    def __init__(self, files: ModelFiles, control_tokens: ControlTokens, today: date | None = None) -> None:
+        assert files.chat_template is not None
+        self._control_tokens = control_tokens
+        self._default = self._tool_use = JinjaTemplate(files.chat_template, files.special_tokens, today)
+        if files.tool_template is not None:
+            self._tool_use = JinjaTemplate(files.tool_template, files.special_tokens, today)
+        native_format = self._probe_call_format(self._tool_use, [_TOOL])
+        listing = self._probe(self._tool_use, [_QUESTION], [_TOOL])
+        asks_for_hermes = re.search(r'<tool_call>\s*\{"name"', listing)
+        self._lists_tools = "probe-tool" in listing and bool(native_format or asks_for_hermes)
+        self._renders_calls = self._lists_tools and native_format is not None
+        self._default_renders_calls = self._renders_calls and self._probe_call_format(self._default) is not None
+        self._has_system = "probe-system" in self._probe(self._default, [Message("system", "probe-system"), _QUESTION])
+        self._needs_full_tools = self._lists_tools and not self._probe(self._tool_use, [_QUESTION], [Tool("probe")])
+        parallel = [_QUESTION, Message("assistant", tool_calls=(_CALL, _CALL)), _RESULT, _RESULT]
+        self.splits_calls = self._renders_calls and not self._probe(self._tool_use, parallel, [_TOOL])
+        self.call_format: CallFormatName = native_format if native_format and self._lists_tools else "hermes"
+        self.source = (self._tool_use if self._lists_tools else self._default).source
 
-    def render(self, messages: Sequence[TemplateMessage], *, add_generation_prompt: bool) -> str:
-        """Return the conversation as text. `add_generation_prompt` appends the start of an assistant turn.
+    def render(self, conversation: Conversation) -> str:
+        """Return the prompt's text. Control tokens that the client spelt are marked (see `control_tokens`).
 
         Raises:
             TemplateRenderError: If the template rejects the conversation.
+            ApiError: 400 if the conversation is too large or its template variables are not allowed.
         """
+        convert = TemplateInput(self._control_tokens, short_ids=self.call_format.startswith("mistral"))
+        messages = [convert.message(message) for message in conversation.messages]
+        tools = [convert.tool(_complete(tool) if self._needs_full_tools else tool) for tool in conversation.tools]
+        if conversation.continue_final_message:
+            if not messages or "tool_calls" in messages[-1]:
+                raise TemplateRenderError("only a final message without tool calls can be continued")
+            messages[-1]["content"] += f"{_CONTINUE_TAG} "
+        native_tools = tools if tools and self._lists_tools else None
+        text = (self._tool_use if native_tools else self._default).render(
+            self._apply_fallbacks(messages, tools),
+            tools=native_tools,
+            add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
+            variables={name: convert.value(value) for name, value in conversation.template_kwargs.items()},
+        )
+        return self._control_tokens.prune(_cut_at_tag(text) if conversation.continue_final_message else text)
+
+    def _apply_fallbacks(self, messages: list[TemplateData], tools: list[TemplateData]) -> list[TemplateData]:
+        if tools and not self._lists_tools:
+            messages = fallbacks.describe_tools(messages, tools)
+        if not (self._renders_calls if tools else self._default_renders_calls):
+            messages = fallbacks.inline_tool_calls(messages)
+        elif self.splits_calls:
+            messages = fallbacks.split_parallel_calls(messages)
+        return messages if self._has_system else fallbacks.inline_system(messages)
+
+    def _probe(self, template: JinjaTemplate, messages: Sequence[Message], tools: Sequence[Tool] = ()) -> str:
+        """Render without fallbacks, and return an empty string if the template fails."""
+        convert = TemplateInput(self._control_tokens)
         try:
-            return self._template.render(
-                messages=[dict(message) for message in messages],
-                tools=None,
-                documents=None,
-                add_generation_prompt=add_generation_prompt,
-                **self._special_tokens,
+            return template.render(
+                [convert.message(message) for message in messages],
+                tools=[convert.tool(tool) for tool in tools] or None,
+                add_generation_prompt=True,
             )
-        except (jinja2.TemplateError, TypeError, KeyError, ValueError, AttributeError, ArithmeticError) as error:
-            raise TemplateRenderError(str(error) or type(error).__name__) from error
+        except TemplateRenderError:
+            return ""
+
+    def _probe_call_format(self, template: JinjaTemplate, tools: Sequence[Tool] = ()) -> CallFormatName | None:
+        text = "".join(self._probe(template, [_QUESTION, Message("assistant", "", (_CALL,)), _RESULT], tools).split())
+        if _RESULT.content not in text:
+            return None
+        return next((name for name, pattern in _CALL_PATTERNS.items() if re.search(pattern, text)), None)
 
 
-class _GenerationBlock(jinja2.ext.Extension):
-    """Accept `{% generation %}` blocks, which only matter in training, and render their content unchanged."""
-
-    tags = {"generation"}  # noqa: RUF012  (the base class declares it as an instance variable)
-
-    def parse(self, parser: jinja2.parser.Parser) -> list[jinja2.nodes.Node]:
-        next(parser.stream)
-        return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+def _complete(tool: Tool) -> Tool:
+    """Fill in the optional parts of a tool, without which Hermes's templates fail."""
+    parameters = dict(tool.parameters or {"type": "object"})
+    parameters.setdefault("properties", {})
+    return replace(tool, description=tool.description or "", parameters=parameters)
 
 
-def _raise_exception(message: str) -> None:
-    raise jinja2.TemplateError(message)
-
-
-def _strftime_now(pattern: str) -> str:
-    return datetime.now().strftime(pattern)  # transformers also uses local time.
-
-
-def _tojson(
-    value: Any,
-    ensure_ascii: bool = False,
-    indent: int | None = None,
-    separators: tuple[str, str] | None = None,
-    sort_keys: bool = False,
-) -> str:
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
-
-
-def _environment() -> ImmutableSandboxedEnvironment:
-    environment = ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationBlock, jinja2.ext.loopcontrols]
-    )
-    environment.filters["tojson"] = _tojson
-    environment.globals["raise_exception"] = _raise_exception
-    environment.globals["strftime_now"] = _strftime_now
-    return environment
-
-
-_ENVIRONMENT = _environment()
+def _cut_at_tag(text: str) -> str:
+    """End the text after the final message. The space after the tag shows whether the template trims messages."""
+    before, tag, after = text.rpartition(_CONTINUE_TAG)
+    if not tag:
+        raise TemplateRenderError("the chat template leaves out the final message, so it cannot be continued")
+    return before if after.startswith(" ") else before.rstrip()

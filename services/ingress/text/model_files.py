@@ -6,6 +6,7 @@ Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,6 +17,14 @@ from tokenizers import Tokenizer
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _SPECIAL_TOKEN_NAMES = ("bos_token", "eos_token", "unk_token", "pad_token", "sep_token", "cls_token", "mask_token")
+_SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
+    "temperature": (float, 0, 100),
+    "top_p": (float, 0, 1),
+    "top_k": (int, -1, 1 << 30),
+    "min_p": (float, 0, 1),
+    "repetition_penalty": (float, 0.01, 100),
+    "max_new_tokens": (int, 1, 1 << 30),
+}
 
 
 class ModelFilesError(ValueError):
@@ -34,6 +43,10 @@ class ModelFiles:
     """Whether the configuration asks for a leading bos token, whatever the tokenizer's post-processor does."""
     chat_template: str | None = None
     """The Jinja source, or None if the model has no template."""
+    tool_template: str | None = None
+    """The template named `tool_use`, which some models have for conversations with tools."""
+    sampling_defaults: Mapping[str, float] = field(default_factory=dict)
+    tokenizer_digest: bytes = b""
     max_context: int | None = None
     """The configuration's `max_position_embeddings`."""
 
@@ -59,12 +72,16 @@ def read_model_files(folder: Path, template_file: Path | None = None) -> ModelFi
         configured = source.get("eos_token_id")
         eos += configured if isinstance(configured, list) else [configured]
     context = config.get("max_position_embeddings") or (text_config or {}).get("max_position_embeddings")
+    templates = _find_chat_templates(folder, tokenizer_config, config, template_file)
     return ModelFiles(
         tokenizer=tokenizer,
         special_tokens=special_tokens,
         eos_ids=frozenset(token for token in eos if isinstance(token, int)),
         add_bos=tokenizer_config.get("add_bos_token") is True,
-        chat_template=_find_chat_template(folder, tokenizer_config, config, template_file),
+        chat_template=templates.get("default"),
+        tool_template=templates.get("tool_use"),
+        sampling_defaults=_sampling_defaults(generation_config, folder / "generation_config.json"),
+        tokenizer_digest=hashlib.sha256((folder / "tokenizer.json").read_bytes()).digest(),
         max_context=context if isinstance(context, int) else None,
     )
 
@@ -97,21 +114,40 @@ def _token_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _find_chat_template(
+def _sampling_defaults(generation_config: Mapping[str, Any], path: Path) -> dict[str, float]:
+    """Return the parameters that vLLM reads from this file. Like vLLM, ignore `do_sample`."""
+    defaults = {}
+    for name, (kind, low, high) in _SAMPLING_RANGES.items():
+        value = generation_config.get(name)
+        if value is None:
+            continue
+        if not isinstance(value, int | float) or not low <= value <= high:
+            raise ModelFilesError(f"{path} sets {name} to {value!r}; give a number from {low} to {high}")
+        defaults[name] = kind(value)
+    return defaults
+
+
+def _find_chat_templates(
     folder: Path, tokenizer_config: Mapping[str, Any], config: Mapping[str, Any], override: Path | None
-) -> str | None:
-    """Return the first of: the override, chat_template.jinja, tokenizer_config.json, the bundled Gemma 3 template."""
-    for path in (override, folder / "chat_template.jinja"):
-        if path is not None and (path == override or path.is_file()):
-            try:
-                return path.read_text(encoding="utf-8")
-            except (OSError, UnicodeDecodeError) as error:
-                raise ModelFilesError(f"{path} cannot be read: {error}; give a readable chat template") from error
+) -> dict[str, str]:
+    """Return templates by name from the first of: the override, Jinja files, tokenizer_config.json, the bundled one."""
+    if override is not None:
+        return {"default": _read_template(override)}
+    paths = {"default": folder / "chat_template.jinja", "tool_use": folder / "additional_chat_templates/tool_use.jinja"}
+    if paths["default"].is_file():
+        return {name: _read_template(path) for name, path in paths.items() if path.is_file()}
     embedded = tokenizer_config.get("chat_template")
-    if isinstance(embedded, list):  # Some models have several named templates.
-        embedded = next((entry.get("template") for entry in embedded if entry.get("name") == "default"), None)
+    if isinstance(embedded, list):
+        return {entry.get("name"): entry.get("template") for entry in embedded}
     if isinstance(embedded, str):
-        return embedded
+        return {"default": embedded}
     if str(config.get("model_type", "")).startswith("gemma3"):
-        return GEMMA_TEMPLATE.read_text(encoding="utf-8")
-    return None
+        return {"default": _read_template(GEMMA_TEMPLATE)}
+    return {}
+
+
+def _read_template(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ModelFilesError(f"{path} cannot be read: {error}; give a readable chat template") from error

@@ -59,7 +59,8 @@ class CacheEntry:
 class CacheHit:
     """A cached prefix of a text: its first `length` characters correspond to `ids`."""
 
-    entry: CacheEntry
+    entry: CacheEntry | None
+    """None if the ids come from a stored response instead of this cache."""
     length: int
     ids: list[int]
 
@@ -117,7 +118,7 @@ class TokenCache:
         self._tables.move_to_end(scope)
         while len(self._tables) > self._max_scopes:
             self._tables.popitem(last=False)
-        digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=32).digest()
+        digest = text_digest(text)
         if digest in table.entries:  # Keep the existing ids, because other entries may extend them.
             self._touch(table, table.entries[digest])
             return
@@ -144,6 +145,11 @@ class TokenCache:
         while current is not None:
             table.entries.move_to_end(current.digest)
             current = current.parent
+
+
+def text_digest(text: str, key: bytes = b"") -> bytes:
+    """Hash a rendered text, including its marks. `key` has at most 64 bytes."""
+    return hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=32, key=key).digest()
 
 
 def _prefix_digests(text: str, split_pattern: re.Pattern[str]) -> Iterator[tuple[int, bytes]]:

@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from datetime import date
 from functools import partial
-from itertools import groupby
 from pathlib import Path
 
 from tokenizers import AddedToken
 
 from services.ingress.errors import bad_request
 from services.ingress.limits import PromptMeter, offload
-from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateError
+from services.ingress.text.chat_template import ChatTemplate
+from services.ingress.text.control_tokens import ControlTokens, trie_pattern
 from services.ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
+from services.ingress.text.jinja import InvalidTemplateError
 from services.ingress.text.model_files import ModelFiles, ModelFilesError, read_model_files
 
 # Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
-_TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>")
+_TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _INLINE_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
 _MAX_PIECE_BYTES = 256 << 10
@@ -35,6 +37,10 @@ class ModelTokenizer:
     """The tokenizer, chat template and stop tokens of one served model.
 
     Attributes:
+        backend: The tokenizer of the `tokenizers` library.
+        digest: A hash of `tokenizer.json`.
+        sampling_defaults: The sampling parameters that `generation_config.json` sets.
+        control_tokens: The added tokens that only the chat template may write.
         token_bytes: The bytes of each token id, for detokenizing.
         template: The chat template, if the model has one.
         stop_ids: The ids that end a completion.
@@ -42,16 +48,17 @@ class ModelTokenizer:
         split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
     """
 
-    def __init__(self, name: str, files: ModelFiles) -> None:
+    def __init__(self, name: str, files: ModelFiles, today: date | None = None) -> None:
         self.name = name
         self.max_context = files.max_context
-        self._tokenizer = files.tokenizer
-        added = self._tokenizer.get_added_tokens_decoder()
+        self.backend = files.tokenizer
+        self.digest = files.tokenizer_digest
+        self.sampling_defaults = files.sampling_defaults
+        self.control_tokens = ControlTokens(self.backend, (files.chat_template or "") + (files.tool_template or ""))
+        added = self.backend.get_added_tokens_decoder()
         try:
-            self.token_bytes = TokenBytes(self._tokenizer)
-            self.template = (
-                ChatTemplate(files.chat_template, files.special_tokens) if files.chat_template is not None else None
-            )
+            self.token_bytes = TokenBytes(self.backend)
+            self.template = None if files.chat_template is None else ChatTemplate(files, self.control_tokens, today)
         except (UnsupportedDecoderError, InvalidTemplateError) as error:
             raise ModelFilesError(f"model {name}: {error}") from error
         turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
@@ -61,17 +68,19 @@ class ModelTokenizer:
         self.split_pattern = _split_pattern(list(added.values()))
 
     @classmethod
-    def load(cls, name: str, folder: Path, template_file: Path | None = None) -> ModelTokenizer:
+    def load(
+        cls, name: str, folder: Path, template_file: Path | None = None, today: date | None = None
+    ) -> ModelTokenizer:
         """Load a model's folder. This blocks for about a second with a vocabulary of 262,144 tokens.
 
         Raises:
             ModelFilesError: If the files, the decoder or the chat template are unusable.
         """
-        return cls(name, read_model_files(folder, template_file))
+        return cls(name, read_model_files(folder, template_file), today)
 
     @property
     def vocab_size(self) -> int:
-        return self._tokenizer.get_vocab_size()
+        return self.backend.get_vocab_size()
 
     async def encode(self, text: str, meter: PromptMeter | None = None) -> list[int]:
         """Return the token ids of `text` without adding special tokens.
@@ -98,15 +107,15 @@ class ModelTokenizer:
     def _encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
         """Return the ids of the piece that begins at `start`, and the position of its end."""
         end = self._piece_end(text, start)
-        if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode()) > _MAX_PIECE_BYTES:
+        if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode(errors="surrogatepass")) > _MAX_PIECE_BYTES:
             raise bad_request(
                 f"The prompt runs for about {_MAX_PIECE_BYTES} bytes or more without a word break, which is too long "
                 "to tokenize. Shorten it, or send token ids.",
                 code="context_length_exceeded",
             )
         overlap = text[max(0, start - _OVERLAP_CHARACTERS) : start]
-        skipped = len(self._encode(overlap)) if overlap else 0
-        return self._encode(overlap + text[start:end])[skipped:], end
+        skipped = len(self.control_tokens.encode(overlap)) if overlap else 0
+        return self.control_tokens.encode(overlap + text[start:end])[skipped:], end
 
     def _piece_end(self, text: str, start: int) -> int:
         """Return the first safe cut after a piece's usual length, or the text's end if none is in reach."""
@@ -114,22 +123,18 @@ class ModelTokenizer:
         while match := _WORD_END.search(text, position, start + _MAX_PIECE_BYTES):
             cut = match.start()
             before = text[max(0, cut - _OVERLAP_CHARACTERS) : cut]
-            ids = self._encode(before)
-            if self._encode(before + text[cut : cut + _OVERLAP_CHARACTERS])[: len(ids)] == ids:
+            ids = self.control_tokens.encode(before)
+            if self.control_tokens.encode(before + text[cut : cut + _OVERLAP_CHARACTERS])[: len(ids)] == ids:
                 return cut
             position = cut + 4 * _OVERLAP_CHARACTERS  # keeps the checks cheaper than encoding the piece
         return len(text)
 
-    def _encode(self, text: str) -> list[int]:
-        # Only the batch methods release the GIL.
-        return list(self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)
-
     def _find_bos_ids(self, files: ModelFiles) -> list[int]:
         """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""
-        bare = self._tokenizer.encode("a", add_special_tokens=False).ids
-        processed = self._tokenizer.encode("a").ids
+        bare = self.backend.encode("a", add_special_tokens=False).ids
+        processed = self.backend.encode("a").ids
         prefix = next((processed[:i] for i in range(len(processed)) if processed[i : i + len(bare)] == bare), [])
-        bos = self._tokenizer.token_to_id(files.special_tokens.get("bos_token", ""))
+        bos = self.backend.token_to_id(files.special_tokens.get("bos_token", ""))
         return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
 
 
@@ -151,13 +156,4 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
         and token.content not in interiors
         and not any(token.content[:length] in suffixes for length in range(1, len(token.content) + 1))
     ]
-    return re.compile(_trie_pattern(safe)) if safe else None
-
-
-def _trie_pattern(words: Sequence[str]) -> str:
-    """Match the longest of `words`. A flat alternation would try hundreds of special tokens at every `<`."""
-    branches = [
-        re.escape(first) + _trie_pattern([word[1:] for word in group]) if first else ""
-        for first, group in groupby(sorted(words, reverse=True), key=lambda word: word[:1])
-    ]
-    return branches[0] if len(branches) == 1 else f"(?:{'|'.join(branches)})"
+    return re.compile(trie_pattern(safe)) if safe else None

@@ -38,6 +38,7 @@ _OPTIONAL = (
     "tokenizer_config.json",
     "special_tokens_map.json",
     "chat_template.jinja",
+    "additional_chat_templates/tool_use.jinja",
     _WEIGHTS_INDEX,
 )
 _LOOKUP_TIMEOUT_S = 30.0

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from services.ingress.text.chat_template import ChatTemplate, InvalidTemplateError, TemplateRenderError
+from services.ingress.text.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
+from services.ingress.text.messages import Conversation, Message
 from services.ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
 from services.ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.models import BOS, END, EOS, START, byte_level, write_folder
@@ -51,15 +52,17 @@ def test_rendering_matches_transformers(
             messages, chat_template=source, add_generation_prompt=prompt, tokenize=False
         )
         variables = {"bos_token": "<bos>", "eos_token": "<eos>"}
-        assert ChatTemplate(source, variables).render(messages, add_generation_prompt=prompt) == expected
+        assert JinjaTemplate(source, variables).render(messages, add_generation_prompt=prompt) == expected
 
 
 @pytest.mark.slow
 async def test_chat_ids_match_transformers(transformers_tokenizer: Any, tmp_path: Path) -> None:
     model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
-    messages = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": " the <end_of_turn> hall "}]
+    messages = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": " the <end> hall "}]
     assert model.template is not None
-    ids = await model.encode(model.template.render(messages, add_generation_prompt=True))
+    ids = await model.encode(
+        model.template.render(Conversation([Message("system", "Be brief."), Message("user", " the <end> hall ")]))
+    )
     expected = transformers_tokenizer.apply_chat_template(
         messages, chat_template=GEMMA_TEMPLATE.read_text(), add_generation_prompt=True, return_dict=False
     )
@@ -68,7 +71,7 @@ async def test_chat_ids_match_transformers(transformers_tokenizer: Any, tmp_path
 
 
 def test_render_error_contains_the_template_message() -> None:
-    template = ChatTemplate(GEMMA_TEMPLATE.read_text(), {"bos_token": "<bos>"})
+    template = JinjaTemplate(GEMMA_TEMPLATE.read_text(), {"bos_token": "<bos>"})
     with pytest.raises(TemplateRenderError, match="must alternate"):
         template.render(
             [{"role": "user", "content": "a"}, {"role": "user", "content": "b"}], add_generation_prompt=True
@@ -78,12 +81,12 @@ def test_render_error_contains_the_template_message() -> None:
 @pytest.mark.parametrize("source", ["{{ messages.__class__.__mro__ }}", "{{ messages.append(1) }}", "{{ nothing.x }}"])
 def test_templates_are_sandboxed(source: str) -> None:
     with pytest.raises(TemplateRenderError):
-        ChatTemplate(source, {}).render([{"role": "user", "content": "a"}], add_generation_prompt=True)
+        JinjaTemplate(source, {}).render([{"role": "user", "content": "a"}], add_generation_prompt=True)
 
 
 def test_a_broken_template_names_its_line() -> None:
     with pytest.raises(InvalidTemplateError, match="line 2"):
-        ChatTemplate("ok\n{% if %}", {})
+        JinjaTemplate("ok\n{% if %}", {})
 
 
 def test_precedence_of_templates(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken
 
 from services.ingress.text.chat_prompt import build_chat_prompt, cache_turn
+from services.ingress.text.messages import Conversation, Message
 from services.ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
 from services.ingress.text.tokenizer import ModelTokenizer, _split_pattern
 from tests.services.ingress.support.models import END, byte_level, decode, write_folder
@@ -30,20 +31,22 @@ def encode_unmerged(text: str) -> list[int]:
     return tokenizer.encode(text, add_special_tokens=False).ids
 
 
-def user(text: str) -> dict[str, str]:
-    return {"role": "user", "content": text}
+def user(text: str) -> Message:
+    return Message("user", text)
 
 
-def assistant(text: str) -> dict[str, str]:
-    return {"role": "assistant", "content": text}
+def assistant(text: str) -> Message:
+    return Message("assistant", text)
 
 
 async def test_generated_ids_are_reused_when_retokenizing_differs(model: ModelTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
-    first = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    first = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     generated = [*encode_unmerged("the hall"), END]
-    assert cache_turn(model, cache, SCOPE, first, "the hall", generated)
-    second = await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant("the hall"), user("the end")])
+    assert await cache_turn(model, cache, SCOPE, first, assistant("the hall"), generated)
+    second = await build_chat_prompt(
+        model, cache, SCOPE, Conversation([user("hi"), assistant("the hall"), user("the end")])
+    )
     spliced = first.ids + generated[:-1]
     assert second.ids[: len(spliced)] == spliced
     assert second.spliced_tokens == len(spliced)
@@ -56,31 +59,31 @@ async def test_generated_ids_are_reused_when_retokenizing_differs(model: ModelTo
 
 async def test_each_turn_builds_on_the_one_before(model: ModelTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
-    messages: list[dict[str, str]] = []
+    messages: list[Message] = []
     expected: list[int] = []
     for turn in range(5):
         messages.append(user(f"question {turn}"))
-        prompt = await build_chat_prompt(model, cache, SCOPE, messages)
+        prompt = await build_chat_prompt(model, cache, SCOPE, Conversation(messages))
         assert prompt.ids[: len(expected)] == expected
         assert (prompt.spliced_tokens > 0) == (turn > 0)
         reply = encode_unmerged(f"the answer {turn}")
-        cache_turn(model, cache, SCOPE, prompt, f"the answer {turn}", [*reply, END])
+        await cache_turn(model, cache, SCOPE, prompt, assistant(f"the answer {turn}"), [*reply, END])
         messages.append(assistant(f"the answer {turn}"))
         expected = [*prompt.ids, *reply]
     # A conversation that forks at an earlier turn reuses that turn's ids.
-    fork = await build_chat_prompt(model, cache, SCOPE, [*messages[:2], user("another")])
+    fork = await build_chat_prompt(model, cache, SCOPE, Conversation([*messages[:2], user("another")]))
     assert 0 < fork.spliced_tokens < len(expected)
     assert fork.ids[: fork.spliced_tokens] == expected[: fork.spliced_tokens]
 
 
 async def test_tenants_and_models_share_nothing(model: ModelTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
-    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
-    cache_turn(model, cache, SCOPE, prompt, "the hall", encode_unmerged("the hall"))
+    prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
+    await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     chat = [user("hi"), assistant("the hall"), user("x")]
-    assert (await build_chat_prompt(model, cache, SCOPE, chat)).spliced_tokens > 0
+    assert (await build_chat_prompt(model, cache, SCOPE, Conversation(chat))).spliced_tokens > 0
     for other in (CacheScope("b", "m"), CacheScope("a", "n")):
-        assert (await build_chat_prompt(model, cache, other, chat)).spliced_tokens == 0
+        assert (await build_chat_prompt(model, cache, other, Conversation(chat))).spliced_tokens == 0
 
 
 @pytest.mark.parametrize(
@@ -97,29 +100,29 @@ async def test_trimmed_reply_keeps_the_prompt_text_exact(
     model: ModelTokenizer, reply: str, generated: str, found: str | None
 ) -> None:
     cache = TokenCache(1 << 20, 8)
-    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
-    cache_turn(model, cache, SCOPE, prompt, reply, encode_unmerged(generated))
-    next_turn = await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant(reply), user("x")])
+    prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
+    await cache_turn(model, cache, SCOPE, prompt, assistant(reply), encode_unmerged(generated))
+    next_turn = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant(reply), user("x")]))
     assert next_turn.spliced_tokens == (0 if found is None else len(prompt.ids) + len(encode_unmerged(found)))
     assert decode(model.token_bytes, next_turn.ids) == decode(model.token_bytes, await model.encode(next_turn.text))
 
 
 async def test_edited_reply_is_a_miss(model: ModelTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
-    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
-    cache_turn(model, cache, SCOPE, prompt, "the hall", encode_unmerged("the hall"))
+    prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
+    await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     for edited in ("the halls", "the hal", "The hall"):
         assert (
-            await build_chat_prompt(model, cache, SCOPE, [user("hi"), assistant(edited), user("x")])
+            await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant(edited), user("x")]))
         ).spliced_tokens == 0
 
 
 async def test_reply_with_a_special_token_is_not_cached(model: ModelTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
-    prompt = await build_chat_prompt(model, cache, SCOPE, [user("hi")])
+    prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     # The rendered reply lacks `<pad>`, so ids that contain it do not match the text.
-    assert not cache_turn(
-        model, cache, SCOPE, prompt, "the hall", [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
+    assert not await cache_turn(
+        model, cache, SCOPE, prompt, assistant("the hall"), [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
     )
 
 
@@ -177,6 +180,7 @@ def test_size_is_bounded_and_leaves_are_evicted_first(model: ModelTokenizer) -> 
         again = cache.longest_prefix(scope, text + "<end_of_turn>", model.split_pattern)
         if again is not None and again.length == len(text):
             assert again.ids == ids
+            assert again.entry is not None
             kept.setdefault(scope, []).append((text, ids, again.entry))
         for table in cache._tables.values():
             assert table.size_bytes == sum(entry.size_bytes for entry in table.entries.values()) <= limit

@@ -1,0 +1,147 @@
+"""Keep control tokens that a client spells out, such as `<|im_end|>`, from becoming real ones.
+
+A chat template mixes its own text with the client's, so the origin of a token has to travel inside the text:
+
+1. `escape` puts `MARK` after each `<` and `[` of a client's string. Marking only complete tokens would miss those that
+   the template assembles by joining strings or by deleting a part of one.
+2. After rendering, `prune` keeps only the marks that interrupt a control token. Ordinary text is left without marks.
+3. The token cache hashes the marked text, so it tells a spelt token from a real one.
+4. `encode` removes the marks after the tokenizer has searched for its added tokens.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterable
+from itertools import groupby
+
+from tokenizers import AddedToken, Tokenizer, normalizers, pre_tokenizers
+
+MARK = "\udfff"
+"""A lone surrogate, which valid Unicode text never contains."""
+
+# The tokenizer accepts only valid Unicode, so it receives each mark as a random run of private-use characters.
+_TOKENIZER_MARK = "".join(chr(0xF0000 + secrets.randbelow(0xFFFE)) for _ in range(3))
+_QUOTED_MARK = re.compile(r"(?<!\\ud[89ab]..)\\udfff")  # The second half of a surrogate pair is not a mark.
+_TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")
+_HTML_TAG = re.compile(r"</?(?!think)[a-z]+\d?>")
+
+
+class _MarkedText(str):
+    """A string whose marks survive when a template prints the list or dictionary that holds it."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return restore_marks(super().__repr__())
+
+
+def restore_marks(quoted: str) -> str:
+    """Undo the backslash escaping of marks in a JSON text or a Python literal."""
+    return _QUOTED_MARK.sub(MARK, quoted.replace("\\\\", "\0")).replace("\0", "\\\\")  # Quoted text has no raw NUL.
+
+
+class ControlTokens:
+    """The added tokens that structure a model's prompts.
+
+    Args:
+        tokenizer: The model's tokenizer. Its normalizer is extended to remove marks.
+        template_source: The Jinja source of the model's chat templates.
+
+    Attributes:
+        ids: The id of each control token by its text.
+        pattern: Matches the control tokens that no mark interrupts.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, template_source: str) -> None:
+        added = tokenizer.get_added_tokens_decoder()
+        self.ids: dict[str, int] = {t.content: i for i, t in added.items() if _is_control(t, template_source)}
+        self.pattern = re.compile(trie_pattern(self.ids) if self.ids else "(?!)")
+        self._id_set = frozenset(self.ids.values())
+        self._openers = sorted({text[0] if text[0] in "<[" else text for text in self.ids})
+        # A template may search messages for a tag that is ordinary text to this tokenizer.
+        self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
+        self._tokenizer = tokenizer
+        steps = [normalizers.Replace(_TOKENIZER_MARK, ""), tokenizer.normalizer]
+        tokenizer.normalizer = normalizers.Sequence([step for step in steps if step is not None])
+
+    def __contains__(self, token_id: int) -> bool:
+        return token_id in self._id_set
+
+    def count_marks(self, text: str) -> int:
+        """Return an upper bound on the marks that `escape` would add."""
+        return sum(text.count(opener) for opener in self._openers)
+
+    def escape(self, text: str) -> str:
+        """Mark every place in a client's string where a control token could begin."""
+        for opener in self._openers:
+            text = text.replace(opener, _mark(opener))
+        if MARK not in text:
+            return text
+        for tag in self._plain_tags:
+            text = text.replace(_mark(tag), tag)
+        return _MarkedText(text)
+
+    def escape_name(self, name: str) -> str:
+        """Escape a name or a JSON key, which some templates turn into the tags `<name>` and `</name>`."""
+        completes_token = self.pattern.match(f"<{name}>") or self.pattern.match(f"</{name}>")
+        return _MarkedText(MARK + self.escape(name)) if completes_token else self.escape(name)
+
+    def prune(self, text: str) -> str:
+        """Remove the marks that do not interrupt a control token."""
+        parts = text.split(MARK)
+        plain, position = "".join(parts), 0
+        for index, part in enumerate(parts[:-1]):
+            position += len(part)
+            match = self.pattern.match(plain, position - 1) or self.pattern.match(plain, position - 2)
+            if match and match.start() < position < match.end():
+                parts[index] += MARK
+        return "".join(parts)
+
+    def encode(self, text: str) -> list[int]:
+        """Return the ids of `text`, in which marked control tokens count as ordinary characters."""
+        # Only the batch methods release the GIL.
+        if MARK not in text:
+            return list(self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)
+        text = text.replace(MARK, _TOKENIZER_MARK)
+        encoding = self._tokenizer.encode_batch([text], add_special_tokens=False)[0]
+        ids = []
+        for token, (start, end) in zip(encoding.ids, encoding.offsets, strict=True):
+            # Some added tokens are matched after normalization, and some vocabularies reach them by merges.
+            if token in self and _TOKENIZER_MARK in text[start:end]:
+                ids += [i for part in text[start:end].split(_TOKENIZER_MARK) for i in self._encode_fragment(part)]
+            else:
+                ids.append(token)
+        return ids
+
+    def _encode_fragment(self, text: str) -> list[int]:
+        """Encode part of a word, without the leading space that the whole pipeline may add."""
+        if self._tokenizer.decoder.decode(["Ġ"]) == " ":
+            byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+            text = "".join(word for word, _ in byte_level.pre_tokenize_str(text))
+        return [token.id for token in self._tokenizer.model.tokenize(text.replace(" ", "▁"))]
+
+
+def trie_pattern(words: Iterable[str]) -> str:
+    """Match the longest of `words`. A flat alternation would try hundreds of special tokens at every `<`."""
+    branches = [
+        re.escape(first) + trie_pattern([word[1:] for word in group]) if first else ""
+        for first, group in groupby(sorted(words, reverse=True), key=lambda word: word[:1])
+    ]
+    return branches[0] if len(branches) == 1 else f"(?:{'|'.join(branches)})"
+
+
+def _is_control(token: AddedToken, template_source: str) -> bool:
+    """Tell control tokens from added vocabulary, such as Gemma's runs of spaces and HTML tags.
+
+    The `special` flag is not enough: Qwen leaves it off `<tool_call>` and `<think>` so that decoding keeps them.
+    """
+    text = token.content
+    if token.special:
+        return len(text.strip()) > 1
+    return bool(_TAG.fullmatch(text)) and (text in template_source or not _HTML_TAG.fullmatch(text))
+
+
+def _mark(text: str) -> str:
+    return text[0] + MARK + text[1:]
