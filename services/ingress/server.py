@@ -11,11 +11,11 @@ from libs.service.errors import StartError
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
 from libs.tunnel import Registry
+from services.ingress.app import build_app
 from services.ingress.http.server import HttpServer
+from services.ingress.inference.context import ApiContext
 from services.ingress.limits import MemoryBudget, pin_mmap_threshold
 from services.ingress.metrics import RequestMetrics
-from services.ingress.openai.app import build_app
-from services.ingress.openai.context import ApiContext
 from services.ingress.settings import IngressSettings, paths_by_name
 from services.ingress.tenants import Tenants
 from services.ingress.tenants.keys_file import KeysFileError

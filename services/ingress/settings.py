@@ -71,12 +71,12 @@ class IngressSettings(ServiceSettings):
         None,
         description="API keys and rate limits from `segue keys`, reloaded on change; if unset, no key is required",
     )
+    cors_origins: tuple[str, ...] = Field(
+        (), description="Origins whose web pages may call the API, such as https://app.example, or * for all"
+    )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
         600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"
-    )
-    default_max_tokens: Annotated[int, LIMITS] = Field(
-        1_024, ge=1, description="Output token limit of a chat request that does not set max_tokens"
     )
     max_requests: Annotated[int, LIMITS] = Field(
         1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -15,6 +16,7 @@ from starlette.types import Receive, Scope, Send
 from libs.service import telemetry
 from libs.service.logs import get_logger
 from services.ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
+from services.ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ignored_fields, parse_body
 from services.ingress.http.json_limits import estimate_memory
 from services.ingress.http.request_body import read_body
 from services.ingress.http.responses import ResponseWriter
@@ -54,18 +56,36 @@ class JsonResponse:
     status: int = 200
 
 
-class Exchange:
-    """One HTTP request, its response writer and the resources that it holds."""
+@dataclass(frozen=True)
+class ErrorFormat:
+    """How an API reports an error, in a response or as the last event of a stream."""
 
-    def __init__(self, context: HttpContext, request: Request, send: Send) -> None:
+    body: Callable[[ApiError], Mapping[str, object]]
+    event_name: str | None = None
+
+
+OPENAI_ERRORS = ErrorFormat(ApiError.body)
+
+
+class Exchange:
+    """One HTTP request, its response writer and the resources that it holds.
+
+    Attributes:
+        errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
+        resources: Closed when the request ends, however it ends.
+    """
+
+    def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
         self.request_id = new_request_id()
         self.request = request
         self.response = ResponseWriter(send, self.request_id, context.settings.client_stall_timeout_s)
         self.memory = Reservation(context.memory)
+        self.errors = errors
+        self.resources = ExitStack()
+        self.resources.callback(self.memory.release)
         self._context = context
-        self._holds_slot = False
 
-    async def admit(self, parse: Callable[[bytes], T]) -> T:
+    async def admit(self, schema: type[BodyT]) -> BodyT:
         """Read the JSON body, take one of the `max_requests` slots, and return the parsed body.
 
         The slot is taken after the upload, so stalled uploads cannot lock out other clients. Uploads are bounded by
@@ -80,10 +100,13 @@ class Exchange:
         if counters.running >= settings.max_requests:
             raise overloaded(f"{settings.max_requests} requests are being served already.", 1.0)
         counters.running += 1
-        self._holds_slot = True
+        self.resources.callback(self._release_slot)
         small = len(raw) <= _INLINE_BODY_BYTES
         self.memory.add(await offload(lambda: estimate_memory(raw), inline=small))
-        return await offload(lambda: parse(raw), inline=small)
+        body = await offload(lambda: parse_body(schema, raw), inline=small)
+        if ignored := await offload(lambda: ignored_fields(body), inline=small):
+            self.response.headers[IGNORED_FIELDS_HEADER] = ignored
+        return body
 
     async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
@@ -108,12 +131,8 @@ class Exchange:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def release(self) -> None:
-        """Release the request's memory reservation and slot."""
-        self.memory.release()
-        if self._holds_slot:
-            self._holds_slot = False
-            self._context.metrics.counters.running -= 1
+    def _release_slot(self) -> None:
+        self._context.metrics.counters.running -= 1
 
     async def _wait_for_disconnect(self) -> None:
         while (await self.request.receive())["type"] != "http.disconnect":
@@ -125,16 +144,17 @@ Handler = Callable[[Exchange], Awaitable[JsonResponse | None]]
 
 
 class Endpoint:
-    """An ASGI application that runs one route's handler in a trace span and turns exceptions into OpenAI errors."""
+    """An ASGI application that runs one route's handler in a trace span and turns exceptions into API errors."""
 
-    def __init__(self, context: HttpContext, route: str, handler: Handler) -> None:
+    def __init__(self, context: HttpContext, route: str, handler: Handler, errors: ErrorFormat = OPENAI_ERRORS) -> None:
         self._context = context
         self._route = route
         self._handler = handler
+        self._errors = errors
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        exchange = Exchange(self._context, request, send)
+        exchange = Exchange(self._context, request, send, self._errors)
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}
         with telemetry.span(f"{request.method} {self._route}", attributes, parent=parent, kind=SpanKind.SERVER) as span:
@@ -155,25 +175,26 @@ class Endpoint:
             return self._record_disconnect(span)
         except ApiError as error:
             _drop_tracebacks(error)
-            return await self._send_error(exchange.response, error, span)
+            return await self._send_error(exchange, error, span)
         except Exception as error:
             log.error("request failed", request_id=exchange.request_id, endpoint=self._route, exc_info=error)
             span.record_exception(error)
-            return await self._send_error(exchange.response, internal_error(exchange.request_id), span)
+            return await self._send_error(exchange, internal_error(exchange.request_id), span)
         finally:
-            exchange.release()
+            exchange.resources.close()
 
-    async def _send_error(self, response: ResponseWriter, error: ApiError, span: Span) -> int:
+    async def _send_error(self, exchange: Exchange, error: ApiError, span: Span) -> int:
+        response, body = exchange.response, exchange.errors.body(error)
         if error.status >= 500:
             span.set_status(Status(StatusCode.ERROR, error.message))
         try:
             if response.streaming:
                 # Status 200 is already sent. Leaving out `[DONE]` shows the client that the stream is incomplete.
                 self._context.metrics.counters.errors_after_start += 1
-                await response.send_event(error.body())
+                await response.send_event(body, exchange.errors.event_name)
                 await response.end_stream()
             else:
-                await response.send_json(error.body(), error.status, error.headers())
+                await response.send_json(body, error.status, error.headers())
         except ClientDisconnectedError:
             return self._record_disconnect(span)
         return error.status

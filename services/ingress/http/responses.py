@@ -24,13 +24,14 @@ class ResponseWriter:
     Every method raises `ClientDisconnectedError` if the client reads nothing for `stall_timeout_s` seconds.
 
     Attributes:
+        headers: Sent with the response, whether it is a success or an error.
         streaming: Whether an event was sent. Status 200 goes out with the first event, so an error before that can
             still have its own status.
     """
 
     def __init__(self, send: Send, request_id: str, stall_timeout_s: float) -> None:
         self._asgi_send = send
-        self._request_id = request_id
+        self.headers = {"x-request-id": request_id}
         self._stall_timeout_s = stall_timeout_s
         self.streaming = False
 
@@ -45,20 +46,21 @@ class ResponseWriter:
             end = start + _SLICE_BYTES
             await self._send_body(body[start:end], more_body=end < len(body))
 
-    async def send_event(self, data: Mapping[str, object] | str) -> None:
-        """Send one event. A mapping is encoded as JSON; a string such as `[DONE]` is sent verbatim."""
+    async def send_event(self, data: Mapping[str, object] | str, name: str | None = None) -> None:
+        """Send one event, optionally named. A mapping is encoded as JSON; a string is sent verbatim."""
         if not self.streaming:
             self.streaming = True
             await self._send_head(200, _EVENT_STREAM_HEADERS)
         encoded = data.encode() if isinstance(data, str) else _encode_json(data)
-        await self._send_body(b"data: " + encoded + b"\n\n", more_body=True)
+        head = f"event: {name}\n".encode() if name else b""
+        await self._send_body(head + b"data: " + encoded + b"\n\n", more_body=True)
 
     async def end_stream(self) -> None:
         """Finish the response after its last event."""
         await self._send_body(b"", more_body=False)
 
     async def _send_head(self, status: int, headers: Mapping[str, str]) -> None:
-        headers = {"x-request-id": self._request_id, **headers}
+        headers = {**self.headers, **headers}
         encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
         await self._send({"type": "http.response.start", "status": status, "headers": encoded})
 

@@ -1,78 +1,124 @@
-"""Handler for POST /v1/chat/completions."""
+"""Handler for POST /v1/chat/completions, and the format of its choices."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
-from services.ingress.errors import bad_request
 from services.ingress.http.endpoint import Exchange, JsonResponse
-from services.ingress.limits import PromptMeter, Reservation
-from services.ingress.metrics import RequestCounters
-from services.ingress.openai.context import ApiContext
-from services.ingress.openai.generation import Choice
-from services.ingress.openai.request_fields import ChatBody, Message
-from services.ingress.openai.responses import generate_response
-from services.ingress.openai.router_request import build_router_request
-from services.ingress.openai.validation import parse_body
-from services.ingress.tenants import Tenant
-from services.ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt, cache_turn
-from services.ingress.text.chat_template import TemplateRenderError
-from services.ingress.text.messages import Conversation
-from services.ingress.text.messages import Message as TemplateMessage
-from services.ingress.text.output import OutputText
-from services.ingress.text.token_cache import CacheScope
-from services.ingress.upstream.model_directory import ServedModel
+from services.ingress.inference.context import ApiContext
+from services.ingress.inference.events import (
+    Delta,
+    Finished,
+    Json,
+    Logprob,
+    ReasoningDelta,
+    Started,
+    TextDelta,
+    ToolCallArguments,
+    ToolCallStart,
+)
+from services.ingress.inference.generation import prepare
+from services.ingress.inference.prompts import Prompt
+from services.ingress.limits import offload
+from services.ingress.openai.chat_fields import ChatBody
+from services.ingress.openai.envelope import (
+    BYTES_PER_ECHOED_CHARACTER,
+    ChunkStream,
+    finish_fields,
+    response_header,
+    usage_fields,
+)
+from services.ingress.openai.logprobs import chat_logprobs, prompt_logprobs
+from services.ingress.text.control_tokens import MARK
+
+_INLINE_MESSAGES = 256  # Longer conversations are translated off the event loop.
 
 
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message. Return None if the response was streamed."""
     tenant = api.authenticate(exchange)
-    body = await exchange.admit(partial(parse_body, ChatBody))
-    model = await api.directory.find(body.model)
-    return await exchange.run_while_connected(_chat(api, exchange, tenant, body, model))
-
-
-async def _chat(
-    api: ApiContext, exchange: Exchange, tenant: Tenant, body: ChatBody, model: ServedModel
-) -> JsonResponse | None:
-    scope = CacheScope(tenant.id, model.name)
-    prompt = await tokenize_messages(api, model, scope, body.messages, exchange.memory)
-    _count_cache_lookup(api.metrics.counters, prompt)
-    request = build_router_request(exchange.request_id, body, prompt.ids, model, tenant, api.settings)
-    output = OutputText(model.tokenizer.token_bytes, body.stop_strings, request.stop_token_ids)
-    response = await generate_response(api, exchange, body, [Choice(request, output, prompt.spliced_tokens)])
-    # The next turn must repeat these exact token ids to hit the worker's prefix cache.
-    await cache_turn(
-        model.tokenizer, api.token_cache, scope, prompt, TemplateMessage("assistant", output.text), output.ids
+    body = await exchange.admit(ChatBody)
+    request = await offload(body.to_request, inline=len(body.messages) <= _INLINE_MESSAGES)
+    generation = await prepare(api, exchange, tenant, request)
+    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0])
+    if body.echo:
+        exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
+    if body.stream:
+        header = response_header(exchange, generation, "chatcmpl", "chat.completion.chunk")
+        await ChunkStream(exchange, body, header, chat_format).run(generation, prompt_fields)
+        return None
+    header = response_header(exchange, generation, "chatcmpl", "chat.completion")
+    finished = await generation.run()
+    choices = await offload(
+        lambda: [chat_format.choice(*item) for item in enumerate(finished)], inline=not body.logprobs
     )
-    return response
+    if body.prompt_logprobs is not None:
+        prompt_fields["prompt_logprobs"] = await offload(lambda: prompt_logprobs(finished[0].prompt_logprobs))
+    return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.n), **prompt_fields})
 
 
-async def tokenize_messages(
-    api: ApiContext, model: ServedModel, scope: CacheScope, messages: Sequence[Message], memory: Reservation
-) -> ChatPrompt:
-    """Apply the model's chat template and tokenize the result.
-
-    Raises:
-        ApiError: 400 if the template rejects the messages or they exceed the context; 413 or 429 for lack of memory.
-    """
-    meter = PromptMeter(model.max_context, "messages", memory)
-    template_messages = [_template_message(message) for message in messages]
-    try:
-        return await build_chat_prompt(model.tokenizer, api.token_cache, scope, Conversation(template_messages), meter)
-    except (NoChatTemplateError, TemplateRenderError) as error:
-        raise bad_request(f"Invalid 'messages': {error}.", "messages", "invalid_value") from None
+def _prompt_fields(body: ChatBody, prompt: Prompt) -> Json:
+    fields: Json = {}
+    if body.return_token_ids:
+        fields["prompt_token_ids"] = prompt.ids
+    if body.return_prompt_text and prompt.chat:
+        fields["prompt_text"] = prompt.chat.text.replace(MARK, "")
+    return fields
 
 
-def _template_message(message: Message) -> TemplateMessage:
-    # `developer` is OpenAI's newer name for `system`, and chat templates do not recognize it.
-    return TemplateMessage("system" if message.role == "developer" else message.role, message.text)
+class _ChatFormat:
+    """A chat's choices, whole or as a `ChunkFormat`. A request with the legacy `functions` gets `function_call`."""
+
+    def __init__(self, body: ChatBody) -> None:
+        self._body = body
+        last = body.messages[-1]
+        self.echo = last.to_message().content if body.echo and last.role == "assistant" else ""
+
+    def choice(self, index: int, finished: Finished) -> Json:
+        reply = finished.message
+        message: Json = {"role": "assistant", "content": self.echo + reply.content, **self._reasoning(reply.reasoning)}
+        if reply.tool_calls:
+            message["content"] = message["content"] or None
+            message |= self._calls([_call(call.id, call.name, call.arguments) for call in reply.tool_calls])
+        logprobs = self.logprobs(index, finished.logprobs) if self._body.logprobs else None
+        choice = {"index": index, "message": message, "logprobs": logprobs, **self._finish_fields(finished)}
+        if self._body.return_token_ids:
+            choice["token_ids"] = finished.token_ids
+        return choice
+
+    async def opening(self, index: int, started: Started) -> Json:
+        return {"delta": {"role": "assistant", "content": self.echo}}
+
+    def delta(self, delta: Delta) -> Json | None:
+        match delta:
+            case TextDelta():
+                fields = {"content": delta.text}
+            case ReasoningDelta():
+                fields = self._reasoning(delta.text)
+            case ToolCallStart():
+                fields = self._calls([{"index": delta.index, **_call(delta.id, delta.name, "")}])
+            case ToolCallArguments():
+                fields = self._calls([{"index": delta.index, "function": {"arguments": delta.text}}])
+        return {"delta": fields} if fields else None
+
+    def closing(self, finished: Finished) -> Json:
+        return {"delta": {}, **self._finish_fields(finished)}
+
+    def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json:
+        return chat_logprobs(tokens, self._body.return_tokens_as_token_ids)
+
+    def _reasoning(self, text: str | None) -> Json:
+        # vLLM renamed this field, and clients read one name or the other.
+        return {"reasoning": text, "reasoning_content": text} if text and self._body.include_reasoning else {}
+
+    def _calls(self, calls: list[Json]) -> Json:
+        return {"function_call": calls[0]["function"]} if self._body.functions else {"tool_calls": calls}
+
+    def _finish_fields(self, finished: Finished) -> Json:
+        if self._body.functions and finished.finish_reason == "tool_calls":
+            return {"finish_reason": "function_call"}
+        return finish_fields(finished)
 
 
-def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
-    if prompt.cache_entry is not None:
-        counters.token_cache_hits += 1
-        counters.token_cache_spliced_tokens += prompt.spliced_tokens
-    elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.
-        counters.token_cache_misses += 1
+def _call(call_id: str, name: str, arguments: str) -> Json:
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}

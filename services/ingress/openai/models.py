@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from services.ingress.http.endpoint import Exchange, JsonResponse
-from services.ingress.openai.context import ApiContext
+from services.ingress.inference.context import ApiContext
 from services.ingress.upstream.model_directory import ServedModel
 
 
@@ -26,5 +26,7 @@ def _model_object(model: ServedModel) -> dict[str, object]:
         "object": "model",
         "created": model.first_seen_s,
         "owned_by": "segue",
+        "root": model.name,
+        "max_model_len": model.max_context,
         "segue": {"max_context": model.max_context, "fingerprints": list(model.fingerprints)},
     }

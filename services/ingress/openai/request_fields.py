@@ -1,158 +1,147 @@
-"""The request fields that the API accepts, with OpenAI's types and ranges. Null is the same as an omitted field.
-
-Any other field is rejected by name, because silently ignoring an option would give a wrong result unnoticed.
+"""The request fields that chats and completions share. `http.fields` explains the rule that they follow.
 
 To add a field:
 
-1. Declare it below, in `GenerationBody` if it applies to both chats and completions.
+1. Declare it below and in `InferenceRequest`, and pass it on in `shared_request`.
 2. If workers need it, add it to `Sampling` or `GenerationRequest` in both protos/segue/v1/common.proto and
-   libs/controller/protocol.py, and set it in router_request.py.
+   libs/controller/protocol.py, and set it in inference/router_request.py.
 3. List it in docs/api.md.
 """
 
 from __future__ import annotations
 
-from itertools import islice
-from typing import Annotated, Literal, Self
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    Field,
-    StrictBool,
-    StrictFloat,
-    StrictInt,
-    StrictStr,
-    model_validator,
+from pydantic import Field, field_validator, model_validator
+
+from services.ingress.http.fields import Body, Items, Metadata, invalid, unsupported
+from services.ingress.inference.request import (
+    MAX_CHOICES,
+    MAX_STOP_CHARACTERS,
+    MAX_STOP_STRINGS,
+    MAX_TOP_LOGPROBS,
+    InferenceRequest,
 )
+from services.ingress.openai.output_formats import OutputFormatFields
+from services.ingress.text.messages import Conversation
 
-Number = Annotated[StrictFloat | StrictInt, Field(allow_inf_nan=False)]
-TokenId = Annotated[StrictInt, Field(ge=0, le=0xFFFF_FFFF)]
-StopString = Annotated[StrictStr, Field(min_length=1, max_length=1_000)]
+_MAX_BIASED_TOKENS = 1_024
+_MAX_STOP_TOKENS = 128
 
-_MAX_PROMPTS = 16
-# Without fail_fast, pydantic builds an error for every bad item in every branch of a union.
-_NON_EMPTY = Field(min_length=1, fail_fast=True)
-
-
-class _Body(BaseModel):
-    """An immutable JSON object that rejects unknown keys."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _bound_unknown_fields(cls, data: object) -> object:
-        """Truncate a huge object, so that pydantic does not build an error for every unknown key.
-
-        Keeping one more key than there are fields guarantees that the first unknown key is still reported.
-        """
-        max_keys = len(cls.model_fields) + 1
-        return dict(islice(data.items(), max_keys)) if isinstance(data, dict) and len(data) > max_keys else data
+ModelName = Annotated[str, Field(min_length=1)]
+TokenId = Annotated[int, Field(ge=0, le=0xFFFF_FFFF)]
+TopLogprobs = Annotated[int, Field(ge=0, le=MAX_TOP_LOGPROBS)]
+_StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
+_LogitBias = dict[Annotated[str, Field(pattern=r"^[0-9]{1,10}$")], float]
 
 
-class StreamOptions(_Body):
-    include_usage: StrictBool | None = None
+class StreamOptions(Body):
+    include_usage: bool = False
+    continuous_usage_stats: bool = False
+    include_obfuscation: Metadata = None
 
 
-class TextPart(_Body):
-    type: Literal["text"]
-    text: StrictStr
-
-
-class Message(_Body):
-    """A text-only chat message.
-
-    Fields such as `tool_calls` are accepted as null, because clients send earlier response messages back unchanged.
-    """
-
-    role: Literal["system", "developer", "user", "assistant"]
-    content: StrictStr | Annotated[list[TextPart], _NON_EMPTY]
-    refusal: None = None
-    annotations: None = None
-    audio: None = None
-    function_call: None = None
-    tool_calls: None = None
-
-    @property
-    def text(self) -> str:
-        return self.content if isinstance(self.content, str) else "\n".join(part.text for part in self.content)
-
-
-class GenerationBody(_Body):
+class GenerationBody(OutputFormatFields):
     """The fields common to chats and completions."""
 
-    model: Annotated[StrictStr, Field(min_length=1)]
-    max_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
-    temperature: Annotated[Number, Field(ge=0, le=2)] | None = None
-    top_p: Annotated[Number, Field(ge=0, le=1)] | None = None
-    frequency_penalty: Annotated[Number, Field(ge=-2, le=2)] | None = None
-    presence_penalty: Annotated[Number, Field(ge=-2, le=2)] | None = None
-    seed: Annotated[StrictInt, Field(ge=-(2**63), lt=2**64)] | None = None
-    stop: StopString | Annotated[list[StopString], Field(max_length=4, fail_fast=True)] | None = None
-    n: Literal[1] | None = None
-    stream: StrictBool | None = None
-    stream_options: StreamOptions | None = None
-    user: StrictStr | None = None
-    """Accepted for compatibility and ignored. Only the API key determines the tenant."""
+    # OpenAI's fields
+    model: ModelName | None = None
+    n: int = Field(1, ge=1, le=MAX_CHOICES)
+    temperature: float | None = Field(None, ge=0, le=2)
+    top_p: float | None = Field(None, ge=0, le=1)
+    frequency_penalty: float | None = Field(None, ge=-2, le=2)
+    presence_penalty: float | None = Field(None, ge=-2, le=2)
+    logit_bias: _LogitBias = Field(default_factory=dict)
+    seed: int | None = Field(None, ge=-(2**63), lt=2**64)
+    stop: _StopString | Annotated[Items[_StopString], Field(max_length=MAX_STOP_STRINGS)] | None = None
+    stream: bool = False
+    stream_options: StreamOptions = StreamOptions()
+    user: Metadata = None
+
+    # vLLM's extensions
+    top_k: int | None = Field(None, ge=-1)
+    min_p: float | None = Field(None, ge=0, le=1)
+    repetition_penalty: float | None = Field(None, ge=0.001, le=1_000)
+    min_tokens: int = Field(0, ge=0)
+    ignore_eos: bool = False
+    stop_token_ids: Items[TokenId] = Field(default_factory=list, max_length=_MAX_STOP_TOKENS)
+    include_stop_str_in_output: bool = False
+    skip_special_tokens: bool = True
+    add_special_tokens: bool | None = None
+    truncate_prompt_tokens: int | None = Field(None, ge=-1)
+    truncation_side: Literal["left", "right"] = "left"
+    prompt_logprobs: TopLogprobs | None = None
+    return_token_ids: bool = False
+    return_tokens_as_token_ids: bool = False
+    priority: int = 0
+    request_id: Metadata = None
+    session_id: Metadata = None
+    stream_interval: Metadata = None
+    spaces_between_special_tokens: Metadata = None
+    # These only tune features that are refused: beam search and media.
+    length_penalty: Metadata = None
+    mm_payload: Metadata = None
+    return_mm_kwargs: Metadata = None
+
+    cache_salt: Annotated[Any, unsupported("the cache is isolated by tenant, which the API key selects")] = None
+    use_beam_search: Annotated[Any, unsupported("beam search is not implemented", False)] = None
+    allowed_token_ids: Annotated[Any, unsupported("logit_bias and structured_outputs can restrict tokens")] = None
+    bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias", [])] = None
+    logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported", [])] = None
+    logits_processors: Annotated[Any, unsupported("workers run no custom code", [])] = None
+    vllm_xargs: Annotated[Any, unsupported("workers run no custom code", {})] = None
+    thinking_token_budget: Annotated[Any, unsupported("reasoning has no limit apart from max_tokens", -1)] = None
+    repetition_detection: Annotated[Any, unsupported("repetition is not detected", {})] = None
+    watermarking: Annotated[Any, unsupported("watermarking is not implemented", False)] = None
+    return_token_offsets: Annotated[Any, unsupported("token offsets are not reported", False)] = None
+    routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported", 0)] = None
+    kv_transfer_params: Annotated[Any, unsupported("Segue moves the KV cache itself", {})] = None
+    ec_transfer_params: Annotated[Any, unsupported("only text is served", {})] = None
+
+    @field_validator("logit_bias", mode="before")
+    @classmethod
+    def _bound_logit_bias(cls, value: object) -> object:
+        """Check the size first, because pydantic would build an error for every bad entry."""
+        if isinstance(value, dict) and len(value) > _MAX_BIASED_TOKENS:
+            raise invalid(f"it has {len(value)} entries; the limit is {_MAX_BIASED_TOKENS}")
+        return value
 
     @model_validator(mode="after")
-    def _check_stream_options(self) -> Self:
-        if self.stream_options is not None and not self.stream:
-            raise ValueError("stream_options: only allowed when stream is true")
+    def _check_streaming(self) -> Self:
+        if self.stream_options.include_usage and not self.stream:
+            raise invalid("only allowed when stream is true", "stream_options")
+        if self.prompt_logprobs is not None and self.stream:
+            raise invalid("only allowed when stream is false", "prompt_logprobs")
         return self
 
-    @property
-    def stop_strings(self) -> tuple[str, ...]:
-        return (self.stop,) if isinstance(self.stop, str) else tuple(self.stop or ())
-
-    @property
-    def include_usage(self) -> bool:
-        return self.stream_options is not None and bool(self.stream_options.include_usage)
-
-
-class ChatBody(GenerationBody):
-    """The body of POST /v1/chat/completions."""
-
-    messages: Annotated[list[Message], _NON_EMPTY]
-    max_completion_tokens: Annotated[StrictInt, Field(ge=1)] | None = None
-
-    @model_validator(mode="after")
-    def _check_single_token_limit(self) -> Self:
-        if self.max_tokens is not None and self.max_completion_tokens is not None:
-            raise ValueError("max_tokens: give either max_tokens or max_completion_tokens, not both")
-        return self
-
-
-class CompletionBody(GenerationBody):
-    """The body of POST /v1/completions."""
-
-    prompt: (
-        StrictStr
-        | Annotated[list[TokenId], _NON_EMPTY]
-        | Annotated[list[StrictStr], _NON_EMPTY, Field(max_length=_MAX_PROMPTS)]
-        | Annotated[list[Annotated[list[TokenId], _NON_EMPTY]], _NON_EMPTY, Field(max_length=_MAX_PROMPTS)]
-    )
-
-    @property
-    def prompts(self) -> tuple[str | list[int], ...]:
-        """The `prompt` field normalized to a batch, in which each prompt is text or token ids."""
-        if isinstance(self.prompt, str):
-            return (self.prompt,)
-        if isinstance(self.prompt[0], int):
-            return (self.prompt,)
-        return tuple(self.prompt)
-
-
-class TokenizeBody(_Body):
-    """The body of POST /tokenize."""
-
-    model: Annotated[StrictStr, Field(min_length=1)]
-    prompt: StrictStr | None = None
-    messages: Annotated[list[Message], _NON_EMPTY] | None = None
-
-    @model_validator(mode="after")
-    def _check_single_input(self) -> Self:
-        if (self.prompt is None) == (self.messages is None):
-            raise ValueError("prompt: give either prompt or messages")
-        return self
+    def shared_request(self, model_input: Conversation | Sequence[str | list[int]]) -> InferenceRequest:
+        """Translate the fields that are declared here."""
+        constraint_param, constraint = self.constraint()
+        return InferenceRequest(
+            model=self.model,
+            input=model_input,
+            add_special_tokens=self.add_special_tokens,
+            truncate_prompt_tokens=self.truncate_prompt_tokens,
+            truncation_side=self.truncation_side,
+            n=self.n,
+            temperature=self.temperature,
+            top_p=self.top_p,
+            top_k=self.top_k,
+            min_p=self.min_p,
+            repetition_penalty=self.repetition_penalty,
+            presence_penalty=self.presence_penalty,
+            frequency_penalty=self.frequency_penalty,
+            logit_bias={int(token): max(-100, min(bias, 100)) for token, bias in self.logit_bias.items()},
+            seed=self.seed,
+            priority=self.priority,
+            min_tokens=self.min_tokens,
+            stop=[self.stop] if isinstance(self.stop, str) else self.stop or (),
+            stop_token_ids=self.stop_token_ids,
+            ignore_eos=self.ignore_eos,
+            constraint=constraint,
+            constraint_param=constraint_param,
+            prompt_logprobs=self.prompt_logprobs,
+            include_stop_str_in_output=self.include_stop_str_in_output,
+            skip_special_tokens=self.skip_special_tokens,
+        )

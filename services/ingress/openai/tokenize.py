@@ -1,16 +1,55 @@
-"""Handler for POST /tokenize, which shows a prompt's token ids without generating anything."""
+"""Handlers for vLLM's POST /tokenize and POST /detokenize, which generate nothing."""
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
 
 from services.ingress.http.endpoint import Exchange, JsonResponse
-from services.ingress.openai.chat import tokenize_messages
-from services.ingress.openai.completions import tokenize_prompt
-from services.ingress.openai.context import ApiContext
-from services.ingress.openai.request_fields import TokenizeBody
-from services.ingress.openai.validation import parse_body
-from services.ingress.text.token_cache import CacheScope
+from services.ingress.http.fields import Body, Items, invalid
+from services.ingress.inference.context import ApiContext
+from services.ingress.inference.prompts import check_token_ids, tokenize_input
+from services.ingress.inference.request import InferenceRequest
+from services.ingress.limits import BYTES_PER_TOKEN, Reservation, check_context, offload
+from services.ingress.openai.chat_fields import ChatMessage, TemplateFields
+from services.ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
+from services.ingress.openai.request_fields import ModelName, TokenId
+from services.ingress.upstream.model_directory import ServedModel
+
+_INLINE_TOKENS = 2_048
+
+
+class TokenizeBody(TemplateFields):
+    """The body of POST /tokenize."""
+
+    model: ModelName | None = None
+    prompt: str | None = None
+    messages: Annotated[Items[ChatMessage], Field(min_length=1)] | None = None
+    add_special_tokens: bool | None = None
+    return_token_strs: bool = False
+
+    @model_validator(mode="after")
+    def _check_single_input(self) -> Self:
+        if (self.prompt is None) == (self.messages is None):
+            raise invalid("give either prompt or messages", "prompt")
+        return self
+
+    def to_request(self) -> InferenceRequest:
+        return InferenceRequest(
+            model=self.model,
+            input=self.conversation(self.messages) if self.messages else [self.prompt or ""],
+            input_param="messages" if self.messages else "prompt",
+            add_special_tokens=self.add_special_tokens,
+        )
+
+
+class DetokenizeBody(Body):
+    """The body of POST /detokenize."""
+
+    model: ModelName | None = None
+    tokens: Items[TokenId]
 
 
 async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -19,22 +58,42 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     For a chat, `spliced_tokens` counts the leading ids that came from the token cache of earlier turns.
     """
     tenant = api.authenticate(exchange)
-    body = await exchange.admit(partial(parse_body, TokenizeBody))
-    model = await api.directory.find(body.model)
-    if body.messages is not None:
-        prompt = await exchange.run_while_connected(
-            tokenize_messages(api, model, CacheScope(tenant.id, model.name), body.messages, exchange.memory)
-        )
-        ids, spliced_tokens = prompt.ids, prompt.spliced_tokens
-    else:
-        ids = await exchange.run_while_connected(tokenize_prompt(model, body.prompt or "", exchange.memory))
-        spliced_tokens = 0
+    body = await exchange.admit(TokenizeBody)
+    model = await api.find_model(body.model)
+    request = await offload(body.to_request, inline=not body.messages)
+    (prompt,) = await exchange.run_while_connected(tokenize_input(api, exchange.memory, tenant, model, request))
+    token_strs = None
+    if body.return_token_strs:
+        exchange.memory.add(2 * len(prompt.ids) * BYTES_PER_TOKEN)
+        token_strs = await offload(lambda: [model.tokenizer.backend.id_to_token(token) for token in prompt.ids])
     return JsonResponse(
         {
             "model": model.name,
-            "tokens": ids,
-            "count": len(ids),
-            "spliced_tokens": spliced_tokens,
+            "tokens": prompt.ids,
+            "token_strs": token_strs,
+            "count": len(prompt.ids),
+            "spliced_tokens": prompt.spliced_tokens,
             "max_context": model.max_context,
+            "max_model_len": model.max_context,
         }
     )
+
+
+async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Return the text of token ids, including special tokens."""
+    api.authenticate(exchange)
+    body = await exchange.admit(DetokenizeBody)
+    model = await api.find_model(body.model)
+    check_context(len(body.tokens), model.max_context, "tokens")
+    check_token_ids(body.tokens, model, "tokens")
+    return JsonResponse({"prompt": await decode_prompt(model, body.tokens, exchange.memory)})
+
+
+async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservation) -> str:
+    """Decode ids as the start of a text. Memory is reserved first, because one token can be hundreds of bytes."""
+    tokenizer, small = model.tokenizer, len(ids) <= _INLINE_TOKENS
+    size = await offload(lambda: sum(len(tokenizer.token_bytes.spelling(token)) for token in ids), inline=small)
+    memory.add(size * BYTES_PER_ECHOED_CHARACTER)
+    # Only the batch methods release the GIL.
+    texts = await offload(lambda: tokenizer.backend.decode_batch([list(ids)], skip_special_tokens=False), inline=small)
+    return str(texts[0])

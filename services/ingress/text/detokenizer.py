@@ -15,6 +15,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from collections.abc import Container
 
 from tokenizers import Tokenizer
 
@@ -43,20 +44,26 @@ class TokenBytes:
                 f"the tokenizer's decoder is {sorted(kinds - supported) or 'missing'}: "
                 "use a model with a byte-level or metaspace decoder"
             )
-        self._special_ids = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        self.special_ids = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
         self._cache: dict[int, bytes] = {}
 
     def __getitem__(self, token_id: int) -> bytes:
         """Return a token's bytes. Special tokens and unknown ids, such as embedding padding, have none."""
+        return b"" if token_id in self.special_ids else self.spelling(token_id)
+
+    def spelling(self, token_id: int) -> bytes:
+        """Return a token's bytes, even if it is special."""
         value = self._cache.get(token_id)
         if value is None:
             value = self._cache[token_id] = self._decode_token(token_id)
         return value
 
     def _decode_token(self, token_id: int) -> bytes:
-        token = None if token_id in self._special_ids else self._tokenizer.id_to_token(token_id)
+        token = self._tokenizer.id_to_token(token_id)
         if token is None:
             return b""
+        if token_id in self.special_ids:
+            return token.encode()
         if self._byte_level:
             byte_values = [_GPT2_ALPHABET.get(character) for character in token]
             # An added token with characters outside the byte alphabet is literal text.
@@ -66,15 +73,20 @@ class TokenBytes:
 
 
 class Detokenizer:
-    """Decode one stream of token ids, buffering the bytes of an incomplete character."""
+    """Decode one stream of token ids, buffering the bytes of an incomplete character.
 
-    def __init__(self, token_bytes: TokenBytes) -> None:
+    Special tokens have no text unless they are in `visible_special_ids`.
+    """
+
+    def __init__(self, token_bytes: TokenBytes, visible_special_ids: Container[int] = ()) -> None:
+        self._visible_special_ids = visible_special_ids
         self._token_bytes = token_bytes
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def feed(self, token_id: int) -> str:
         """Return the characters that this token completes, which may be none."""
-        return self._decoder.decode(self._token_bytes[token_id])
+        visible = token_id in self._visible_special_ids
+        return self._decoder.decode(self._token_bytes.spelling(token_id) if visible else self._token_bytes[token_id])
 
     @property
     def at_character_boundary(self) -> bool:

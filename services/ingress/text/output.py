@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 from typing import Literal
 
 from services.ingress.text.detokenizer import Detokenizer, TokenBytes
@@ -16,14 +16,33 @@ class OutputText:
 
     Tokens are processed one at a time, so the text and the token count do not depend on how they were batched.
 
+    Args:
+        token_bytes: The model's vocabulary.
+        stop_strings: Texts that end the output.
+        stop_ids: Tokens that end the output.
+        min_tokens: A stop string that ends within this many tokens is ordinary text.
+        include_stop: Whether the text includes the stop string or stop token.
+        visible_special_ids: The special tokens that are spelt out.
+
     Attributes:
         ids: The generated ids, up to and including the one that triggered a stop.
         stopped: Whether a stop token or stop string was seen.
     """
 
-    def __init__(self, token_bytes: TokenBytes, stop_strings: Sequence[str], stop_ids: Collection[int]) -> None:
-        self._detokenizer = Detokenizer(token_bytes)
-        self._matcher = StopMatcher(stop_strings)
+    def __init__(
+        self,
+        token_bytes: TokenBytes,
+        stop_strings: Sequence[str],
+        stop_ids: Collection[int],
+        *,
+        min_tokens: int = 0,
+        include_stop: bool = False,
+        visible_special_ids: Container[int] = (),
+    ) -> None:
+        self._detokenizer = Detokenizer(token_bytes, visible_special_ids)
+        self._matcher = StopMatcher(stop_strings, include_stop=include_stop)
+        self._min_tokens = min_tokens
+        self._include_stop = include_stop
         self._stop_ids = frozenset(stop_ids)
         self._pieces: list[str] = []
         self.ids: list[int] = []
@@ -36,10 +55,10 @@ class OutputText:
             if self.stopped:
                 break
             self.ids.append(token)
-            if token in self._stop_ids:
-                self.stopped = True  # A stop token is counted, but its text is left out.
-            else:
+            is_stop_token = token in self._stop_ids
+            if self._include_stop or not is_stop_token:
                 visible.append(self._apply_stop_strings(self._detokenizer.feed(token)))
+            self.stopped = self.stopped or is_stop_token
         return self._append("".join(visible))
 
     def finish(self) -> str:
@@ -64,7 +83,7 @@ class OutputText:
         return "stop" if self.stopped else "length"
 
     def _apply_stop_strings(self, text: str) -> str:
-        visible = self._matcher.feed(text) if text else ""
+        visible = self._matcher.feed(text, may_stop=len(self.ids) > self._min_tokens) if text else ""
         self.stopped = self._matcher.matched is not None
         return visible
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 class StopMatcher:
-    """Pass text through up to the first stop string, which is left out.
+    """Pass text through up to the first stop string, which is left out unless `include_stop` is set.
 
     The stop string that ends first wins, and the longest one breaks a tie. A suffix that could still grow into a stop
     string is buffered, so the result does not depend on how the text is split.
@@ -15,23 +15,31 @@ class StopMatcher:
         matched: The stop string that was found, if any.
     """
 
-    def __init__(self, stops: Sequence[str]) -> None:
+    def __init__(self, stops: Sequence[str], *, include_stop: bool = False) -> None:
         if not all(stops):
             raise ValueError("stop strings must not be empty")
         self._stops = tuple(stops)
+        self._include_stop = include_stop
         self._buffered = ""
         self.matched: str | None = None
 
-    def feed(self, text: str) -> str:
-        """Consume `text` and return the text that is now safe to send. After a match this is always empty."""
+    def feed(self, text: str, *, may_stop: bool = True) -> str:
+        """Consume `text` and return the text that is now safe to send. After a match this is always empty.
+
+        Unless `may_stop` is set, a stop string that ends within `text` is ordinary text.
+        """
         if self.matched is not None:
             return ""
         buffer = self._buffered + text
-        matches = [(start + len(stop), start, stop) for stop in self._stops if (start := buffer.find(stop)) >= 0]
-        if matches:
-            _, start, self.matched = min(matches)
+        matches = [
+            (start + len(stop), start, stop)
+            for stop in self._stops
+            if (start := buffer.find(stop, max(0, len(self._buffered) - len(stop) + 1))) >= 0
+        ]
+        if matches and may_stop:
+            end, start, self.matched = min(matches)
             self._buffered = ""
-            return buffer[:start]
+            return buffer[: end if self._include_stop else start]
         keep = self._partial_match_length(buffer)
         self._buffered = buffer[len(buffer) - keep :]
         return buffer[: len(buffer) - keep]
@@ -43,10 +51,9 @@ class StopMatcher:
 
     def _partial_match_length(self, buffer: str) -> int:
         """Return the length of the longest suffix of `buffer` that is a proper prefix of a stop string."""
-        longest = 0
-        for stop in self._stops:
-            for length in range(min(len(stop) - 1, len(buffer)), longest, -1):
-                if buffer.endswith(stop[:length]):
-                    longest = length
-                    break
-        return longest
+        # A rejected start leaves the buffer for good, so the work per character is constant on average.
+        for start in range(len(buffer) if self._stops else 0):
+            suffix = buffer[start:]
+            if any(stop.startswith(suffix) and stop != suffix for stop in self._stops):
+                return len(suffix)
+        return 0

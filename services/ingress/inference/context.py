@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from services.ingress.errors import bad_request
 from services.ingress.http.endpoint import Exchange, HttpContext
 from services.ingress.tenants import Tenant, Tenants
 from services.ingress.text.token_cache import TokenCache
-from services.ingress.upstream.model_directory import ModelDirectory
+from services.ingress.upstream.model_directory import ModelDirectory, ServedModel
 from services.ingress.upstream.router_client import RouterClient
 
 
@@ -21,6 +22,19 @@ class ApiContext(HttpContext):
     tenants: Tenants
     not_ready_reason: str | None = "starting"
     """The reason that `/readyz` reports, or None while the ingress is ready."""
+
+    async def find_model(self, name: str | None) -> ServedModel:
+        """Return the named model. As in vLLM, a request may leave the name out if only one model is served.
+
+        Raises:
+            ApiError: 404 if the model is not served, 400 if the name is needed.
+        """
+        if name is not None:
+            return await self.directory.find(name)
+        models = self.directory.list_models()
+        if len(models) != 1:
+            raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
+        return models[0]
 
     def authenticate(self, exchange: Exchange) -> Tenant:
         """Return the tenant that owns the request's API key.

@@ -7,27 +7,26 @@ docs/api.md describes each field.
 from __future__ import annotations
 
 from itertools import groupby
-from typing import Any
 
 from libs.contracts.segue.v1.common_pb2 import Tier, Usage
 from libs.contracts.segue.v1.router_pb2 import AttemptReport
-from services.ingress.openai.generation import FinishedChoice
+from services.ingress.inference.events import Json
+from services.ingress.inference.prompts import Prompt
+from services.ingress.upstream.router_client import GenerationResult
 
-Json = dict[str, Any]
 
-
-def serving_details(finished: FinishedChoice, include_token_ids: bool) -> Json:
-    """Return the `segue` object of one choice."""
-    choice, attempts = finished.choice, finished.result.attempts
+def serving_details(request_id: str, prompt: Prompt, result: GenerationResult, ttft_s: float, total_s: float) -> Json:
+    """Return the `segue` object of one choice. Times are measured from its submission to a router."""
+    attempts, usage = result.attempts, result.usage or Usage()
     details: Json = {
-        "request_id": choice.request.request_id,
-        "routers": finished.result.routers_used,
-        "ttft_ms": round(finished.ttft_ms, 3),
-        "total_ms": round(finished.total_ms, 3),
-        "prompt_tokens": finished.prompt_tokens,
-        **_token_counts(finished.result.usage or Usage()),
-        "cached_tokens": finished.cached_tokens,
-        "spliced_tokens": choice.spliced_tokens,
+        "request_id": request_id,
+        "routers": result.routers_used,
+        "ttft_ms": round(1_000 * ttft_s, 3),
+        "total_ms": round(1_000 * total_s, 3),
+        "prompt_tokens": len(prompt.ids),
+        **_token_counts(usage),
+        "cached_tokens": min(usage.cached_tokens, len(prompt.ids)),
+        "spliced_tokens": prompt.spliced_tokens,
     }
     if attempts:
         attempt_details, last = [_attempt_details(report) for report in attempts], attempts[-1]
@@ -40,8 +39,6 @@ def serving_details(finished: FinishedChoice, include_token_ids: bool) -> Json:
             **{name: attempt_details[0][name] for name in ("tier", "predicted_ttft_ms", "timings")},
             "attempt_details": attempt_details,
         }
-    if include_token_ids:
-        details |= {"prompt_token_ids": list(choice.request.tokens), "token_ids": choice.output.ids}
     return details
 
 

@@ -1,0 +1,10 @@
+"""One kind of request and one kind of output behind all of the ingress's APIs.
+
+An API adapter translates its body to a `request`, passes it to `generation`, and translates the `events` back.
+
+- `generation` prepares and runs a request with the dependencies in `context`. It uses the modules below.
+- `prompts` tokenizes the input.
+- `router_request` applies the defaults and builds what routers and workers receive.
+- `choice_output` turns the tokens of one choice into events.
+- `serving_details` reports workers, cache reuse and timings.
+"""
