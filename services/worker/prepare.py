@@ -10,7 +10,7 @@ import json
 import sys
 from pathlib import Path
 
-from services.worker.engines.native.model.descriptor import require_family
+from services.worker.engines.native.model.families import require_family
 from services.worker.models.errors import ModelError
 from services.worker.models.source import resolve
 

@@ -18,7 +18,7 @@ from services.worker.engines.native.attention.kv_cache import KVCache, split_bud
 from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from services.worker.engines.native.engine import NativeEngine
 from services.worker.engines.native.malloc import limit_arenas
-from services.worker.engines.native.model.descriptor import require_family
+from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
 from services.worker.engines.native.runtime.sampling import MaskFactory
 from services.worker.models.content import template_hash

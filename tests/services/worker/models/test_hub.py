@@ -149,7 +149,7 @@ async def test_unreachable_hub_is_one_line(hub: Hub, monkeypatch: pytest.MonkeyP
 
 async def test_unusable_models_fail_before_weights_are_downloaded(hub: Hub) -> None:
     hub.files["config.json"] = b'{"model_type": "gpt2"}'
-    with pytest.raises(ModelUnavailableError, match="gemma3, llama, qwen3"):
+    with pytest.raises(ModelUnavailableError, match="gemma3, llama, mistral, olmo2, phi3, qwen2, qwen3"):
         await hub.prepare()
     del hub.files["tokenizer.json"]
     with pytest.raises(ModelUnavailableError, match=r"has no tokenizer\.json"):

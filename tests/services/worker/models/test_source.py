@@ -77,7 +77,7 @@ def test_an_unsupported_architecture_is_explained(tmp_path: Path) -> None:
     config = json.loads((tmp_path / "config.json").read_text())
     for model_type in ("gpt2", "no-such-architecture"):
         (tmp_path / "config.json").write_text(json.dumps(config | {"model_type": model_type}))
-        with pytest.raises(UnsupportedArchitectureError, match=r"gemma3, llama, qwen3"):
+        with pytest.raises(UnsupportedArchitectureError, match=r"gemma3, llama, mistral, olmo2, phi3, qwen2, qwen3"):
             inspect(tmp_path, "cpu")
     (tmp_path / "config.json").write_text(json.dumps(config | {"attn_logit_softcapping": 50.0}))
     with pytest.raises(UnsupportedArchitectureError, match="attn_logit_softcapping"):

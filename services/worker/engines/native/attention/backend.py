@@ -37,7 +37,7 @@ def paged_attention(
     *,
     scaling: float,
     segue_step: StepState,
-    **_: object,
+    **options: object,
 ) -> tuple[Tensor, None]:
     """Write a step's keys and values to the KV cache, then attend over each sequence's gathered pages.
 
@@ -49,10 +49,17 @@ def paged_attention(
         attention_mask: Unused, because the step has its own masks.
         scaling: The factor applied to the attention scores.
         segue_step: The batch layout and the KV cache.
+        options: The model's other arguments. Its sliding window is already part of the step's masks.
 
     Returns:
         The output of shape `[1, T, heads, head_dim]`, and None in place of the attention weights.
+
+    Raises:
+        NotImplementedError: If the model asks for soft-capped scores (`softcap`) or attention sinks (`s_aux`).
     """
+    for name in ("softcap", "s_aux"):
+        if options.get(name) is not None:
+            raise NotImplementedError(f"paged attention does not implement {name}; use a model without it")
     layer: int = module.layer_idx  # type: ignore[assignment]
     step, kv = segue_step.step, segue_step.kv
     group = step.groups[step.group_of_layer[layer]]

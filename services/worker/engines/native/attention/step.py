@@ -8,7 +8,7 @@ layers. A sliding-window group gathers only the pages in its window, so earlier 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -78,10 +78,23 @@ class Span:
 
 
 class PageTables:
-    """The device's copy of the page tables: an int64 tensor `[lanes, max pages per sequence]` for each layer group."""
+    """The device's copy of the page tables: an int64 tensor `[lanes, max pages per sequence]` for each layer group.
 
-    def __init__(self, layout: Layout, lanes: int, max_context: int, page_size: int, device: torch.device) -> None:
+    `windows` holds each layer's attention window. It overrides the layout's, because a group may keep more tokens than
+    it attends to (see `Descriptor.layout`).
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        windows: Sequence[int | None],
+        lanes: int,
+        max_context: int,
+        page_size: int,
+        device: torch.device,
+    ) -> None:
         self.layout = layout
+        self.attention_groups = tuple(replace(group, window=windows[group.layers[0]]) for group in layout.groups)
         self.page_size = page_size
         self.device = device
         width = -(-max_context // page_size)
@@ -119,7 +132,7 @@ def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[S
             decodes=_decode_batches(group, table, tables.page_size, decodes, lane_tensor, position_tensor, dtype),
             prefills=_prefill_batches(group, table, tables.page_size, len(decodes), prefills, position_tensor, dtype),
         )
-        for group, table in zip(tables.layout.groups, tables.tables, strict=True)
+        for group, table in zip(tables.attention_groups, tables.tables, strict=True)
     )
     return Step(
         tokens=torch.tensor([tokens], dtype=torch.int64, device=device),

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import torch
+from huggingface_hub.errors import StrictDataclassError
 from torch import Tensor, nn
 
 from libs.continuation.fingerprint import Variant
 from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
-from services.worker.engines.native.model.descriptor import Descriptor, describe, require_family, token_ids
+from services.worker.engines.native.model.descriptor import Descriptor, describe, token_ids
+from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.identity import ModelIdentity, identify
 from services.worker.models.errors import (
     ModelFilesError,
@@ -28,6 +30,7 @@ _REVISION = 1
 # How logits are computed, which is also in the fingerprint. "linear" is x @ W.T. "wxt" is (W @ x.T).T, which on a CPU
 # is twice as fast for a decode batch and a large vocabulary.
 _HEAD_PRODUCTS = {"cpu": "wxt", "cuda": "linear"}
+_VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
 DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 
@@ -115,7 +118,15 @@ def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[De
         content = json.loads((folder / "config.json").read_text(encoding="utf-8"))
         require_family(str(content.get("model_type")))
         config = AutoConfig.from_pretrained(str(folder), local_files_only=True)
-    except (OSError, ValueError, AttributeError) as error:
+    except (
+        OSError,
+        ValueError,
+        AttributeError,
+        LookupError,
+        TypeError,
+        ArithmeticError,
+        StrictDataclassError,
+    ) as error:
         raise ModelFilesError(
             f"{folder}/config.json cannot be read ({error})", "Point --model at a complete Hugging Face model folder"
         ) from error
@@ -149,11 +160,21 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel
     register()
     target = resolve_device(device)
     try:
-        model = AutoModelForCausalLM.from_pretrained(
-            str(folder), dtype=DTYPES[variant.dtype], attn_implementation=ATTENTION, local_files_only=True
+        model, report = AutoModelForCausalLM.from_pretrained(
+            str(folder),
+            dtype=DTYPES[variant.dtype],
+            attn_implementation=ATTENTION,
+            local_files_only=True,
+            output_loading_info=True,
         )
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise ModelFilesError(f"{folder} cannot be loaded ({error})", "Fetch or convert it again") from error
+    # transformers fills missing tensors at random, so workers with one fingerprint would compute different KV cache.
+    if missing := sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES)):
+        raise ModelFilesError(
+            f"{folder} lacks {len(missing)} tensors that its config.json needs, such as {missing[0]}",
+            "Fetch or convert it again",
+        )
     nn.Module.to(model, target)
     model.requires_grad_(requires_grad=False)
     model.train(mode=False)

@@ -34,7 +34,8 @@ def check_device(model: LoadedModel, job_errors: Iterable[BaseException]) -> Non
     layout = model.identity.layout
     try:
         scratch = KVCache(layout, {group.name: 1 for group in layout.groups}, _PROBE_TOKENS, model.device)
-        tables = PageTables(layout, 1, _PROBE_TOKENS, _PROBE_TOKENS, model.device)  # A new table maps to page 0.
+        # A new table maps to page 0.
+        tables = PageTables(layout, model.descriptor.windows, 1, _PROBE_TOKENS, _PROBE_TOKENS, model.device)
         step = build_step(tables, [], [Span(0, 0, [0] * _PROBE_TOKENS, needs_logits=True)], model.dtype)
         hidden = model.hidden(StepState(step, scratch))
         if model.logits(hidden.index_select(0, step.logit_rows)).isnan().any():

@@ -78,7 +78,9 @@ class DeviceLoop:
         self._grammars = grammars or {}
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
         # Used only by the loop's thread.
-        self._tables = PageTables(kv.layout, limits.lanes, max_context, kv.page_size, model.device)
+        self._tables = PageTables(
+            kv.layout, model.descriptor.windows, limits.lanes, max_context, kv.page_size, model.device
+        )
         self._admission_order = itertools.count()
         self._job_errors: list[Exception] = []
         # Shared between threads. The lock is never held during device work.

@@ -6,10 +6,12 @@ import random
 import threading
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import torch
+from transformers import AutoModelForCausalLM
 
 from libs.controller.protocol import GenerationRequest, Sampling
 from libs.paging.tables import JobStart
@@ -20,7 +22,7 @@ from services.worker.engines.base import (
 )
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.attention.step import first_page
-from services.worker.engines.native.model.load import LoadedModel
+from services.worker.engines.native.model.load import LoadedModel, load
 from services.worker.engines.native.runtime.loop import DeviceLoop
 from services.worker.engines.paged.job import Job, JobPages
 from services.worker.engines.paged.scheduler import BatchLimits
@@ -35,6 +37,10 @@ class ModelPair:
 
     model: LoadedModel
     reference: Any
+
+    @classmethod
+    def load(cls, folder: Path) -> ModelPair:
+        return cls(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
 
     def logits(self, tokens: Sequence[int]) -> torch.Tensor:
         """Return transformers' `[len(tokens), vocab]` logits from a single forward pass."""

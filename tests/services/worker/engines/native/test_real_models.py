@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer
 
 from cli.embedded.models import DEMO_MODEL, default_cache
-from services.worker.engines.native.model.load import load
 from services.worker.models.source import resolve
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
@@ -17,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def generate_and_compare(folder: Path, prompt: list[int]) -> list[int]:
-    pair = ModelPair(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
+    pair = ModelPair.load(folder)
     assert {weight.dtype for weight in pair.model.body.parameters()} == {torch.float32}
     with Harness(pair, pages=16) as harness:
         output = harness.run(harness.job("a", prompt, 8))

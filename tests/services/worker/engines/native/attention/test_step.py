@@ -24,7 +24,7 @@ def page_of(lane: int, index: int) -> int:
 
 def tables_for(spans: list[Span]) -> PageTables:
     """Build page tables with -1 in every entry that the spans must not read."""
-    tables = PageTables(LAYOUT, LANES, CONTEXT, PAGE, torch.device("cpu"))
+    tables = PageTables(LAYOUT, (WINDOW, None), LANES, CONTEXT, PAGE, torch.device("cpu"))
     for table in tables.tables:
         table.fill_(-1)
     for span in spans:

@@ -15,6 +15,7 @@ SHAPE = {"num_hidden_layers": 8, "hidden_size": 64, "num_attention_heads": 8, "n
 WINDOW = {"use_sliding_window": True, "sliding_window": 128, "max_window_layers": 3}
 LINEAR = {"rope_type": "linear", "factor": 8.0}
 YARN = {"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8192}
+LONGROPE = {"type": "longrope", "short_factor": [1.0, 1.5], "long_factor": [2.0, 8.0]}
 LLAMA3 = {
     "rope_type": "llama3",
     "factor": 32.0,
@@ -34,6 +35,13 @@ PINNED = [
     ("qwen3", {"rope_scaling": YARN | {"factor": None}}, "3570b0823c2e1803"),
     ("gemma3_text", {"sliding_window": 512, "final_logit_softcapping": 30.0}, "3147c28e46eb21de"),
     ("gemma3", {"text_config": SHAPE | {"rope_scaling": LINEAR, "sliding_window": 1024}}, "5af44bd2a6c3fef1"),
+    ("mistral", {"sliding_window": None}, "c8016640f6e88b15"),
+    ("mistral", {"sliding_window": 128}, "96e210a1fb9e9a14"),
+    ("olmo2", {}, "e8a07f8202b4069c"),
+    ("phi3", {"rope_scaling": LONGROPE, "partial_rotary_factor": 0.5, "max_position_embeddings": 8192}, "277fe60c331822b5"),
+    ("qwen2", WINDOW, "4039f1ced0a85b81"),
+    ("qwen3_moe", {}, "966365dfbe486d38"),
+    ("smollm3", {}, "281b68871e59597a"),
 ]
 
 
