@@ -66,7 +66,10 @@ class ChatTemplate:
         self._lists_tools = "probe-tool" in listing and bool(native_format or asks_for_hermes)
         self._renders_calls = self._lists_tools and native_format is not None
         self._default_renders_calls = self._renders_calls and self._probe_call_format(self._default) is not None
-        self._has_system = "probe-system" in self._probe(self._default, [Message("system", "probe-system"), _QUESTION])
+        system = [Message("system", "probe-system"), _QUESTION]
+        self._has_system = "probe-system" in (
+            self._probe(self._default, system) or self._probe(self._default, system, [_TOOL])
+        )
         self._needs_full_tools = self._lists_tools and not self._probe(self._tool_use, [_QUESTION], [Tool("probe")])
         parallel = [_QUESTION, Message("assistant", tool_calls=(_CALL, _CALL)), _RESULT, _RESULT]
         self.splits_calls = self._renders_calls and not self._probe(self._tool_use, parallel, [_TOOL])
