@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from datetime import datetime
 from importlib import metadata
 from pathlib import Path
 from typing import Annotated
@@ -109,6 +110,10 @@ def up(
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
     ] = None,
+    chat_template_date: Annotated[
+        datetime | None,
+        typer.Option(formats=["%Y-%m-%d"], help="The date that chat templates see.", show_default="today"),
+    ] = None,
     keys: Annotated[
         Path | None,
         typer.Option(
@@ -125,6 +130,9 @@ def up(
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Stream the logs of all processes.")] = False,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C."""
+    ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
+    if chat_template_date:
+        ingress_settings["chat_template_date"] = chat_template_date.date().isoformat()
     spec = ClusterSpec(
         state=state.absolute(),
         models=tuple(model or [DEFAULT_MODEL]),
@@ -135,7 +143,7 @@ def up(
         echo=echo,
         chat_templates=tuple(chat_template or ()),
         otlp_endpoint=otlp,
-        ingress_settings={"keys_file": str(keys.absolute())} if keys else {},
+        ingress_settings=ingress_settings,
     )
     raise typer.Exit(up_command.run(spec, fresh=fresh, verbose=verbose))
 
