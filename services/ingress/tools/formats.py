@@ -51,7 +51,8 @@ MISTRAL_7B = replace(MISTRAL_NEMO, opening="[TOOL_CALLS] [")
 MISTRAL_SMALL = CallFormat(
     start_marker="[TOOL_CALLS]", opening="[TOOL_CALLS]", head=f"%s{ARGS}", tail="", separator="[TOOL_CALLS]"
 )
-CALL_FORMATS = (HERMES, LLAMA3, MISTRAL_NEMO, MISTRAL_7B, MISTRAL_SMALL)
+CALL_FORMATS = {"hermes": HERMES, "llama3": LLAMA3, "mistral": MISTRAL_NEMO, "mistral_args": MISTRAL_SMALL}
+"""The formats by the names in `ChatTemplate.call_format`."""
 
 
 @dataclass(frozen=True)

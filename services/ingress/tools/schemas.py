@@ -66,8 +66,8 @@ def _subschemas(node: object) -> Iterator[Json]:
 
 
 def _simplify(node: Json, strict: bool) -> None:
-    """Remove or rewrite the common keywords that llguidance would refuse."""
-    for annotation in ("$schema", "deprecated"):
+    """Remove annotations, and rewrite the common keywords that llguidance would refuse."""
+    for annotation in ("$schema", "deprecated", "description", "title", "examples"):
         node.pop(annotation, None)
     if node.get("format") not in _ENFORCED_FORMATS:
         node.pop("format", None)

@@ -1,0 +1,79 @@
+"""Invalid and hostile grammars get a 400, and the next request is served as usual."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import reduce
+
+import pytest
+
+from services.ingress.errors import ApiError
+from services.ingress.tools.compiler import GrammarCompiler
+from services.ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+from services.ingress.tools.plan import OutputPlan
+from tests.support.hostile_schemas import exponential, reference_chain
+
+HARMLESS = OutputPlan(constraint=Regex("harmless"))
+REFUSED = {
+    "unknown type": (JsonSchema({"type": "text"}), "Invalid type"),
+    "malformed": (JsonSchema({"properties": [1], "format": {}}), "properties must be"),
+    "unsatisfiable": (JsonSchema({"type": "integer", "minimum": 2, "maximum": 1}), "Unsatisfiable"),
+    "unenforceable": (JsonSchema({"type": "array", "uniqueItems": True}, strict=True), "uniqueItems"),
+    "remote reference": (JsonSchema({"$ref": "http://127.0.0.1:9/a.json"}), "points outside"),
+    "file reference": (JsonSchema({"items": {"$ref": "file:///schema.json"}}), "points outside"),
+    "dangling reference": (JsonSchema({"$ref": "#/$defs/missing"}), "missing"),
+    "circular": (JsonSchema({"$ref": "#"}), "no output"),
+    "endless": (JsonSchema({"type": "array", "items": {"$ref": "#"}, "minItems": 1}), "dictates"),
+    "deep": (JsonSchema(reduce(lambda inner, _: {"items": inner}, range(190), {})), "recursion limit"),
+    "huge": (JsonSchema({"const": "a" * 4_000_000}), "the limit is"),
+    "stack overflow": (JsonSchema(reference_chain()), "nests too deeply"),
+    "exponential": (JsonSchema(exponential()), "MiB to compile"),
+    "no choices": (Choice([]), "empty"),
+    "invalid regex": (Regex("(a"), "unclosed"),
+    "deep regex": (Regex("(" * 50_000 + "a" + ")" * 50_000), "nest"),
+    "long regex": (Regex("((a{1000}){1000}){1000}"), "dictates|MiB to compile"),
+    "exponential regex": (Regex('(.{0,999}[a-z"]?.{999}){999}' * 50), "."),
+    "invalid grammar": (Grammar("root ::= missing"), "missing"),
+}
+
+
+@pytest.fixture(scope="module")
+async def compiler() -> AsyncIterator[GrammarCompiler]:
+    compiler = GrammarCompiler()
+    yield compiler
+    await compiler.close()
+
+
+@pytest.mark.parametrize(("constraint", "reason"), REFUSED.values(), ids=REFUSED)
+async def test_refusals(compiler: GrammarCompiler, constraint: Constraint, reason: str) -> None:
+    with pytest.raises(ApiError, match=reason) as refusal:
+        await compiler.compile(OutputPlan(constraint=constraint), "a")
+    assert (refusal.value.status, refusal.value.code) == (400, "invalid_schema")
+    assert "harmless" in await compiler.compile(HARMLESS, "a")
+
+
+async def test_large_tool_set_is_accepted(compiler: GrammarCompiler) -> None:
+    field = {"type": "string", "description": "Some words. " * 50}
+    tools = {f"tool_{i}": JsonSchema({"properties": {f"p{i}_{j}": field for j in range(10)}}) for i in range(128)}
+    assert "tool_127" in await compiler.compile(OutputPlan(tools=tools, forced=True), "a")
+
+
+async def test_cancelled_request_does_not_leave_its_reply_to_the_next(compiler: GrammarCompiler) -> None:
+    await compiler.compile(HARMLESS, "a")
+    task = asyncio.create_task(compiler.compile(OutputPlan(constraint=Regex("secret")), "a"))
+    await asyncio.sleep(0)
+    assert task.cancel()
+    assert "harmless" in await compiler.compile(HARMLESS, "b")
+    assert task.cancelled()
+
+
+async def test_tenants_take_turns(compiler: GrammarCompiler) -> None:
+    served = []
+
+    async def ask(tenant: str) -> None:
+        await compiler.compile(HARMLESS, tenant)
+        served.append(tenant)
+
+    await asyncio.gather(*map(ask, "aaaab"))
+    assert served == list("abaaa")
