@@ -30,8 +30,10 @@ class GrammarCompiler:
         self._lock = asyncio.Lock()
         self._tenant_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def compile(self, plan: OutputPlan, tenant_id: str) -> str:
+    async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
         """Return the plan's serialized grammar, or an empty string if it needs none.
+
+        `constraint_param` is the request field that an error in the plan's constraint is attributed to.
 
         Raises:
             ApiError: 400 if the grammar is invalid or too complex, 429 if too many others are waiting, and 503 if
@@ -53,7 +55,7 @@ class GrammarCompiler:
         )
         raise bad_request(
             f"{subject} cannot be enforced: {reply[1:].rstrip('.')}. Correct or simplify it.",
-            "tools" if plan.forced else "response_format",
+            "tools" if plan.forced else constraint_param,
             "invalid_schema",
         )
 
@@ -61,8 +63,10 @@ class GrammarCompiler:
         """Stop the child process."""
         process, self._process = self._process, None
         if process is not None:
-            with suppress(ProcessLookupError):
-                process.kill()
+            assert process.stdout is not None
+            if not process.stdout.at_eof():  # Killing a dead process would reap it behind asyncio's back.
+                with suppress(ProcessLookupError):
+                    process.kill()
             await process.communicate()
 
     async def _ask(self, plan: OutputPlan) -> str:

@@ -32,6 +32,7 @@ def plan_output(
     prompt: ChatPrompt,
     *,
     tool_choice: ToolChoice,
+    allowed_tools: Sequence[str] | None,
     parallel: bool,
     constraint: Constraint | None,
 ) -> OutputPlan:
@@ -41,7 +42,7 @@ def plan_output(
         ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
     """
     assert tokenizer.template is not None
-    tools = _callable_tools(prompt.conversation.tools, tool_choice)
+    tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
     call_format = _call_format(tokenizer.template)
     reasoning = _reasoning_format(tokenizer.template, prompt)
     markers = (call_format.markers if tools else []) + ([reasoning.start, reasoning.end] if reasoning else [])
@@ -57,17 +58,19 @@ def plan_output(
     )
 
 
-def _callable_tools(tools: Sequence[Tool], choice: ToolChoice) -> dict[str, JsonSchema]:
+def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence[str] | None) -> dict[str, JsonSchema]:
     schemas = {tool.name: JsonSchema(tool.parameters or {}, tool.strict) for tool in tools}
     for name in schemas:
         if not _TOOL_NAME.fullmatch(name):
             message = f"The tool name {abbreviate(name)!r} is invalid: use up to 256 letters, digits, '_' or '-'."
             raise bad_request(message, "tools", "invalid_value")
     if isinstance(choice, NamedTool):
-        if choice.name not in schemas:
-            message = f"'tool_choice' names {abbreviate(choice.name)!r}: add it to 'tools', which has {list(schemas)}."
+        allowed = [choice.name]
+    if allowed is not None:
+        if missing := set(allowed) - schemas.keys():
+            message = f"'tool_choice' names {abbreviate(min(missing))!r}: add it to 'tools', which has {list(schemas)}."
             raise bad_request(message, "tool_choice", "invalid_value")
-        return {choice.name: schemas[choice.name]}
+        schemas = {name: schemas[name] for name in allowed}
     if choice == "required" and not schemas:
         raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
     return {} if choice == "none" else schemas

@@ -38,12 +38,10 @@ class OutputParser:
 
     Attributes:
         reasoning: Whether the text so far ends inside the reasoning.
-        truncated: Whether the text ended inside a call that had already been reported.
     """
 
     def __init__(self, plan: OutputPlan, *, streaming: bool = False) -> None:
         self.reasoning = plan.reasoning is not None and not plan.reasoning.start
-        self.truncated = False
         self._plan = plan
         self._format = plan.call_format
         self._eager = streaming and plan.forced
@@ -165,9 +163,7 @@ class OutputParser:
 
     def _stream_call(self, name: str) -> Reading[None]:
         self._emit_start(name)
-        self.truncated = True
         yield from self._scanner.take_json(self._emit_arguments)
-        self.truncated = False
 
     def _known_tool(self, name: object) -> str:
         if not isinstance(name, str) or name not in self._plan.tools:

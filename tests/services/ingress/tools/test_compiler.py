@@ -31,9 +31,9 @@ REFUSED = {
     "exponential": (JsonSchema(exponential()), "MiB to compile"),
     "no choices": (Choice([]), "empty"),
     "invalid regex": (Regex("(a"), "unclosed"),
-    "deep regex": (Regex("(" * 50_000 + "a" + ")" * 50_000), "nest"),
+    "deep regex": (Regex("(" * 50_000 + "a" + ")" * 50_000), "invalid regex"),
     "long regex": (Regex("((a{1000}){1000}){1000}"), "dictates|MiB to compile"),
-    "exponential regex": (Regex('(.{0,999}[a-z"]?.{999}){999}' * 50), "."),
+    "ambiguous regex": (Regex("a?" * 30_000), "MiB to compile"),
     "invalid grammar": (Grammar("root ::= missing"), "missing"),
 }
 
