@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 from libs.service.channel import open_channel
@@ -22,6 +22,7 @@ from services.ingress.tenants.keys_file import KeysFileError
 from services.ingress.text.model_files import ModelFilesError
 from services.ingress.text.token_cache import TokenCache
 from services.ingress.text.tokenizer import ModelTokenizer
+from services.ingress.tools.compiler import GrammarCompiler
 from services.ingress.upstream.model_directory import ModelDirectory
 from services.ingress.upstream.router_client import RouterClient
 from services.ingress.upstream.router_tunnels import RouterTunnels
@@ -102,6 +103,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
             slice_tokens=settings.output_slice_tokens,
         ),
         token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
+        grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
     )
     server = HttpServer(build_app(api), settings.listen, settings.max_requests)

@@ -19,6 +19,8 @@ from services.ingress.inference.request import InferenceRequest
 from services.ingress.text.detokenizer import TokenBytes
 from services.ingress.text.messages import Message, ToolCall
 from services.ingress.text.output import OutputText
+from services.ingress.tools.parser import OutputParser
+from services.ingress.tools.plan import OutputPlan
 
 _MIN_LOGPROB = -9_999.0  # OpenAI's stand-in for minus infinity, which JSON lacks.
 
@@ -26,15 +28,18 @@ _MIN_LOGPROB = -9_999.0  # OpenAI's stand-in for minus infinity, which JSON lack
 class ChoiceOutput:
     """The output of one choice so far."""
 
-    def __init__(self, request: InferenceRequest, token_bytes: TokenBytes, stop_ids: Collection[int]) -> None:
+    def __init__(
+        self, request: InferenceRequest, plan: OutputPlan, token_bytes: TokenBytes, stop_ids: Collection[int]
+    ) -> None:
         self.text = OutputText(
             token_bytes,
             request.stop,
             stop_ids,
             min_tokens=request.min_tokens,
             include_stop=request.include_stop_str_in_output,
-            visible_special_ids=() if request.skip_special_tokens else token_bytes.special_ids,
+            visible_special_ids=plan.marker_ids.values() if request.skip_special_tokens else token_bytes.special_ids,
         )
+        self.parser = OutputParser(plan)
         self.logprobs: list[Logprob] = []
         self.reasoning_tokens = 0
         self._request = request
@@ -51,12 +56,12 @@ class ChoiceOutput:
                 break
             decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1])
             self.logprobs += decoded
-            events += [Tokens([token], decoded), *self._record(self._parse(self.text.feed([token])))]
+            events += [Tokens([token], decoded), *self._record(self.parser.feed(self.text.feed([token])))]
         return events
 
     def finish(self) -> list[Delta]:
         """Return the events of the text that is still buffered when generation ends."""
-        return self._record(self._parse(self.text.finish()))
+        return self._record(self.parser.feed(self.text.finish()) + self.parser.finish())
 
     @property
     def message(self) -> Message:
@@ -75,9 +80,6 @@ class ChoiceOutput:
         if self.text.stopped and self.text.ids[-1] in self._request.stop_token_ids:
             return self.text.ids[-1]
         return self.text.stop_string
-
-    def _parse(self, text: str) -> list[Delta]:
-        return [TextDelta(text)] if text else []
 
     def _record(self, deltas: list[Delta]) -> list[Delta]:
         for delta in deltas:

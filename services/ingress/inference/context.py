@@ -8,6 +8,7 @@ from services.ingress.errors import bad_request
 from services.ingress.http.endpoint import Exchange, HttpContext
 from services.ingress.tenants import Tenant, Tenants
 from services.ingress.text.token_cache import TokenCache
+from services.ingress.tools.compiler import GrammarCompiler
 from services.ingress.upstream.model_directory import ModelDirectory, ServedModel
 from services.ingress.upstream.router_client import RouterClient
 
@@ -19,6 +20,7 @@ class ApiContext(HttpContext):
     directory: ModelDirectory
     router_client: RouterClient
     token_cache: TokenCache
+    grammars: GrammarCompiler
     tenants: Tenants
     not_ready_reason: str | None = "starting"
     """The reason that `/readyz` reports, or None while the ingress is ready."""

@@ -25,6 +25,8 @@ from services.ingress.tenants import Tenant
 from services.ingress.text.chat_prompt import ChatPrompt, cache_turn
 from services.ingress.text.messages import TurnTokens
 from services.ingress.text.token_cache import CacheScope
+from services.ingress.tools.detection import plan_output
+from services.ingress.tools.plan import OutputPlan
 from services.ingress.upstream.model_directory import ServedModel
 from services.ingress.upstream.progress import TokenBatch
 from services.ingress.upstream.router_client import GenerationResult, SharedPrompt
@@ -47,11 +49,14 @@ async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: 
 async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
     model = await api.find_model(request.model)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
+    plan = _plan_output(request, model, prompts[0].chat)
+    grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
     choices: list[_Choice] = []
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
         shared = build_router_request(request, prompt.ids, model, tenant, api.settings)
+        shared.sampling.grammar = grammar
         exchange.memory.add(request.n * _choice_bytes(request, shared))
         prefill = SharedPrompt()
         for choice_index in range(request.n):
@@ -59,7 +64,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(shared)
-            output = ChoiceOutput(request, model.tokenizer.token_bytes, shared.stop_token_ids)
+            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids)
             choices.append(_Choice(index, prompt, routed, output, prefill))
     return Generation(api, exchange, tenant, request, model, choices)
 
@@ -130,6 +135,7 @@ class Generation:
         return [task.result() for task in tasks]
 
     async def _run_choice(self, choice: _Choice) -> Finished:
+        choice.output.parser.streaming = self._on_event is not None
         choice.submitted_at = time.monotonic()
         with telemetry.span("generate", {"segue.request_id": choice.request.request_id}) as span:
             choice.request.trace.traceparent, choice.request.trace.tracestate = telemetry.inject()
@@ -211,6 +217,19 @@ class Generation:
             async with self._event_lock:
                 for event in events:
                     await self._on_event(choice.index, event)
+
+
+def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None) -> OutputPlan:
+    if chat is None:
+        return OutputPlan(constraint=request.constraint)
+    return plan_output(
+        model.tokenizer,
+        chat,
+        tool_choice=request.tool_choice,
+        allowed_tools=request.allowed_tools,
+        parallel=request.parallel_tool_calls,
+        constraint=request.constraint,
+    )
 
 
 def _choice_bytes(request: InferenceRequest, routed: GenerationRequest) -> int:

@@ -59,7 +59,7 @@ class GrammarCompiler:
             "invalid_schema",
         )
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Stop the child process."""
         process, self._process = self._process, None
         if process is not None:
@@ -79,7 +79,7 @@ class GrammarCompiler:
         finally:
             # After a cancellation, the next request would otherwise receive this one's reply.
             if not line.endswith(b"\n"):
-                await self.close()
+                await self.aclose()
         return line[:-1].decode() if line.endswith(b"\n") else _TOO_COMPLEX
 
     async def _running_process(self) -> Process:

@@ -18,7 +18,7 @@ class CallFormat:
         opening: The text before the first call.
         head: The text before a call's arguments, with `%s` for the tool's name.
         tail: The text after a call's arguments.
-        separator: The text between calls, or None if the template allows only one call in a turn.
+        separator: The text between calls.
         closing: The text after the last call.
     """
 
@@ -28,7 +28,7 @@ class CallFormat:
     opening: str = ""
     head: str = '{"name": "%s", "arguments": '
     tail: str = "}"
-    separator: str | None = None
+    separator: str
     closing: str = ""
 
     @property
@@ -45,7 +45,7 @@ HERMES = CallFormat(
     separator="\n</tool_call>\n<tool_call>\n",
     closing="\n</tool_call>",
 )
-LLAMA3 = CallFormat(start_marker="<|python_tag|>", bare=True, head='{"name": "%s", "parameters": ')
+LLAMA3 = CallFormat(start_marker="<|python_tag|>", bare=True, head='{"name": "%s", "parameters": ', separator="; ")
 MISTRAL_NEMO = CallFormat(start_marker="[TOOL_CALLS]", opening="[TOOL_CALLS][", separator=", ", closing="]")
 MISTRAL_7B = replace(MISTRAL_NEMO, opening="[TOOL_CALLS] [")
 MISTRAL_SMALL = CallFormat(

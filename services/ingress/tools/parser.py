@@ -32,19 +32,14 @@ _NAME = re.compile(r"[^\[{\n]*")
 class OutputParser:
     """The parser of one choice.
 
-    Args:
-        plan: The expected shape of the answer.
-        streaming: Whether the client sees the deltas as they are produced.
-
     Attributes:
-        reasoning: Whether the text so far ends inside the reasoning.
+        streaming: Set this before the first text if the client sees the deltas as they are produced.
     """
 
-    def __init__(self, plan: OutputPlan, *, streaming: bool = False) -> None:
-        self.reasoning = plan.reasoning is not None and not plan.reasoning.start
+    def __init__(self, plan: OutputPlan) -> None:
+        self.streaming = False
         self._plan = plan
         self._format = plan.call_format
-        self._eager = streaming and plan.forced
         self._scanner = Scanner()
         self._deltas: list[Delta] = []
         self._held_calls: list[tuple[str, str]] = []
@@ -78,10 +73,9 @@ class OutputParser:
         scanner, markers = self._scanner, self._plan.reasoning
         if markers is None or (markers.start and not (yield from scanner.accept(markers.start))):
             return
-        self.reasoning = True
         yield from scanner.take(_NEWLINES)
         yield from scanner.copy_until(markers.end, lambda text: self._emit(ReasoningDelta(text)))
-        self.reasoning = not (yield from scanner.accept(markers.end))
+        yield from scanner.accept(markers.end)
         yield from scanner.take(_NEWLINES)
 
     def _read_blocks(self, *, bare: bool) -> Reading[None]:
@@ -131,7 +125,7 @@ class OutputParser:
         if (yield from scanner.accept(CALL_ID)):
             yield from scanner.take(_NAME)
         yield from scanner.accept(ARGS)
-        if self._eager:
+        if self.streaming and self._plan.forced:
             yield from self._stream_call(name)
         else:
             self._held_calls.append((name, _object_text((yield from scanner.take_json()))))
@@ -150,7 +144,7 @@ class OutputParser:
                 yield from scanner.take_json()
             elif key not in ("arguments", "parameters"):
                 raise MalformedError
-            elif self._eager and name:
+            elif self.streaming and self._plan.forced and name:
                 yield from self._stream_call(name)
                 yield from scanner.expect("}")
                 return

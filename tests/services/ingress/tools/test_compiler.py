@@ -42,7 +42,7 @@ REFUSED = {
 async def compiler() -> AsyncIterator[GrammarCompiler]:
     compiler = GrammarCompiler()
     yield compiler
-    await compiler.close()
+    await compiler.aclose()
 
 
 @pytest.mark.parametrize(("constraint", "reason"), REFUSED.values(), ids=REFUSED)

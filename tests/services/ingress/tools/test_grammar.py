@@ -35,7 +35,7 @@ TOOLS = {"get": JsonSchema(record(a={"type": "integer"})), "get_all": JsonSchema
 
 def spell(spelling: CallFormat, *calls: tuple[str, str]) -> str:
     texts = [spelling.head % name + arguments + spelling.tail for name, arguments in calls]
-    return spelling.opening + (spelling.separator or "; ").join(texts) + spelling.closing
+    return spelling.opening + spelling.separator.join(texts) + spelling.closing
 
 
 @pytest.fixture(scope="module", params=["text markers", "added markers", "special markers"])
@@ -53,7 +53,7 @@ async def accepts(request: pytest.FixtureRequest) -> AsyncIterator[Accepts]:
         return all(matcher.compute_logit_bias()[token] and matcher.consume_token(token) for token in tokens)
 
     yield check
-    await compiler.close()
+    await compiler.aclose()
 
 
 @pytest.mark.parametrize("spelling", CALL_FORMATS.values(), ids=CALL_FORMATS)
@@ -62,7 +62,7 @@ async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
     get, get_all = ("get", '{"a": 1}'), ("get_all", "{}")
     assert await accepts(plan, spell(spelling, get))
     assert await accepts(plan, spell(spelling, get_all))
-    assert await accepts(plan, spell(spelling, get, get_all)) == bool(spelling.separator)
+    assert await accepts(plan, spell(spelling, get, get_all))
     assert not await accepts(replace(plan, parallel=False), spell(spelling, get, get_all))
     assert not await accepts(plan, spell(spelling, *[get] * (MAX_CALLS + 1)))
     for wrong in [("get", "{}"), ("get", '{"a":  1}'), ("get", '{"a": 1, "b": 1}'), ("get_all", get[1]), ("x", "{}")]:

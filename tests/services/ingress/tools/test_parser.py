@@ -35,7 +35,8 @@ Calls = list[tuple[str, str]]
 
 def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> tuple[str, str, Calls]:
     """Return the reasoning, content and calls. A string is fed one character at a time."""
-    parser = OutputParser(plan, streaming=streaming)
+    parser = OutputParser(plan)
+    parser.streaming = streaming
     reasoning, content, calls = "", "", []
     for delta in [delta for piece in pieces for delta in parser.feed(piece)] + parser.finish():
         match delta:
@@ -108,7 +109,8 @@ def test_reasoning_is_separated() -> None:
 
 def test_text_and_forced_arguments_are_not_held_back() -> None:
     assert OutputParser(PLAN).feed("Hello <tool") == [TextDelta("Hello")]
-    parser = OutputParser(replace(PLAN, forced=True), streaming=True)
+    parser = OutputParser(replace(PLAN, forced=True))
+    parser.streaming = True
     assert parser.feed('<tool_call>\n{"name": "f", "arguments": {"a": "x')[1:] == [ToolCallArguments(0, '{"a": "x')]
     assert parser.finish() == []
 
@@ -134,10 +136,9 @@ def test_result_is_independent_of_the_split(spelling: CallFormat, text: str, cut
         assert content == text
 
 
-@given(SPELLINGS, st.dictionaries(st.text(), TEXTS | st.lists(st.integers() | st.none()), max_size=3), st.booleans())
+@given(SPELLINGS, st.dictionaries(TEXTS, TEXTS | st.lists(st.integers() | st.none()), max_size=3), st.booleans())
 def test_arguments_are_returned_verbatim(spelling: CallFormat, value: dict[str, Any], streaming: bool) -> None:
     arguments = json.dumps(value, ensure_ascii=False)
-    count = 2 if spelling.separator else 1
-    calls = (spelling.separator or "").join([spelling.head % "f" + arguments + spelling.tail] * count)
+    calls = spelling.separator.join([spelling.head % "f" + arguments + spelling.tail] * 2)
     plan = replace(PLAN, call_format=spelling, forced=True)
-    assert parse(plan, spelling.opening + calls + spelling.closing, streaming) == ("", "", [("f", arguments)] * count)
+    assert parse(plan, spelling.opening + calls + spelling.closing, streaming) == ("", "", [("f", arguments)] * 2)
