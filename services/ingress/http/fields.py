@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema, model_validator
 from pydantic_core import ErrorDetails, PydanticCustomError, from_json
 
 from services.ingress.errors import ApiError, abbreviate, bad_request
@@ -65,7 +65,8 @@ def unsupported(reason: str, *neutral: object) -> BeforeValidator:
             raise refusal(f"{reason}; leave it out")
         return value
 
-    return BeforeValidator(check)
+    documented = WithJsonSchema({"enum": [None, *neutral], "description": f"Not supported: {reason}."})
+    return BeforeValidator(check, json_schema_input_type=Annotated[Any, documented])
 
 
 def only_types(*supported: str) -> BeforeValidator:

@@ -44,4 +44,5 @@ class ApiContext(HttpContext):
         Raises:
             ApiError: 401 if keys are configured and this one is missing or unknown.
         """
-        return self.tenants.authenticate(exchange.request.headers.get("authorization"))
+        headers = exchange.request.headers
+        return self.tenants.authenticate(headers.get("authorization"), headers.get("x-api-key"))

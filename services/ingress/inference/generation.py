@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -110,18 +110,22 @@ class Generation:
         self._tenant = tenant
         self._choices = choices
         self._on_event: EventCallback | None = None
+        self._charge_output: Callable[[int], None]  # Set by `run`.
         self._event_lock = asyncio.Lock()
 
     async def run(self, on_event: EventCallback | None = None) -> list[Finished]:
         """Generate all choices concurrently and return them in order. The first failure cancels the others.
 
         Raises:
-            ApiError: If the cluster rejects or fails a choice.
+            ApiError: 429 if the tenant is over a limit, or any status if the cluster rejects or fails a choice.
             ClientDisconnectedError: If the client disconnects first.
         """
         self._on_event = on_event
+        quota = self._api.tenants.quota(self._tenant)
+        prompt_tokens = sum(len(choice.prompt.ids) for choice in self._choices if choice.request.choice_index == 0)
         try:
-            return await self._exchange.run_while_connected(self._run_choices())
+            with quota.admit(prompt_tokens, self._exchange.response.headers) as self._charge_output:
+                return await self._exchange.run_while_connected(self._run_choices())
         finally:
             self._on_event = None  # The callback refers to this object, and the cycle would keep the prompts alive.
 
@@ -164,7 +168,10 @@ class Generation:
         choice.last_token_at = now
         if batch.logprobs:
             self._exchange.memory.add(len(batch.logprobs) * choice.request.sampling.logprobs * _BYTES_PER_LOGPROB)
-        await self._emit(choice, choice.output.feed(batch.tokens, batch.logprobs))
+        charged_tokens = len(choice.output.text.ids)
+        events = choice.output.feed(batch.tokens, batch.logprobs)
+        self._charge_output(len(choice.output.text.ids) - charged_tokens)  # Tokens after a stop string are free.
+        await self._emit(choice, events)
         # Workers never see text, so the ingress must cancel the request when a stop string matches.
         return choice.output.text.stop_string is None
 
