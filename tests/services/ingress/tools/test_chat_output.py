@@ -1,0 +1,105 @@
+"""Through the HTTP API, the chat template decides which grammar workers get and how their tokens are parsed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+
+from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.harness import Harness, parse_events, running
+from tests.services.ingress.support.models import EOS, byte_level, write_folder
+from tests.services.ingress.support.tool_templates import HERMES, LLAMA, MISTRAL, NO_SYSTEM
+
+TOKENIZER = byte_level()
+TOKENIZER.add_special_tokens(["<tool_call>", "</tool_call>", "[TOOL_CALLS]", "<|python_tag|>", "<think>", "</think>"])
+TOOLS = [
+    {"type": "function", "function": {"name": "f", "parameters": {"properties": {"a": {"type": "integer"}}}}},
+    {"type": "function", "function": {"name": "g"}},
+]
+CALL = '{"name": "f", "arguments": {"a": 1}}'
+HERMES_CALL, LLAMA_CALL = f"<tool_call>\n{CALL}\n</tool_call>", CALL.replace("arguments", "parameters")
+
+
+def ids(text: str) -> list[int]:
+    return [*TOKENIZER.encode(text, add_special_tokens=False).ids, EOS]
+
+
+@asynccontextmanager
+async def answering(folder: Path, template: str, output: str) -> AsyncIterator[Harness]:
+    async with running(write_folder(folder, TOKENIZER, chat_template=template), generates(ids(output))) as harness:
+        yield harness
+
+
+def last_grammar_allows(harness: Harness, text: str) -> bool:
+    grammar = harness.router.calls[-1].submit.request.sampling.grammar
+    matcher = LLMatcher(LLTokenizer(TOKENIZER.to_str(), eos_token=EOS), grammar, log_level=0)
+    assert not matcher.get_error()
+    return matcher.consume_tokens(ids(text)[:-1]) and matcher.is_accepting()
+
+
+@pytest.mark.parametrize(
+    ("template", "output", "choice"),
+    [
+        (HERMES, HERMES_CALL, "required"),
+        (NO_SYSTEM, HERMES_CALL, "auto"),
+        (LLAMA, LLAMA_CALL, "required"),
+        (LLAMA, f"<|python_tag|>{LLAMA_CALL}", "auto"),
+        (MISTRAL, f"[TOOL_CALLS][{CALL}]", "required"),
+        (MISTRAL.replace("CALLS][", "CALLS] ["), f"[TOOL_CALLS] [{CALL}]", "required"),
+    ],
+    ids=["hermes", "generic", "llama", "python tag", "mistral nemo", "mistral 7b"],
+)
+async def test_calls_follow_the_template(tmp_path: Path, template: str, output: str, choice: str) -> None:
+    async with answering(tmp_path, template, output) as harness:
+        (whole,) = (await harness.chat(tools=TOOLS, tool_choice=choice)).json()["choices"]
+        assert (whole["finish_reason"], whole["message"]["content"]) == ("tool_calls", None)
+        assert [call["function"] for call in whole["message"]["tool_calls"]] == [{"name": "f", "arguments": '{"a": 1}'}]
+        events = parse_events((await harness.chat(tools=TOOLS, tool_choice=choice, stream=True)).text)[:-1]
+        pieces = [call["function"] for event in events for call in event["choices"][0]["delta"].get("tool_calls", ())]
+        assert "".join(piece["arguments"] for piece in pieces) == '{"a": 1}'
+        if choice == "required":
+            assert len(pieces) > 2 and last_grammar_allows(harness, output)
+        else:
+            assert not harness.router.calls[-1].submit.request.sampling.grammar
+
+
+async def test_tool_choices_and_truncation(tmp_path: Path) -> None:
+    async with answering(tmp_path, HERMES, HERMES_CALL) as harness:
+        (cut,) = (await harness.chat(tools=TOOLS, tool_choice=TOOLS[0], max_tokens=33)).json()["choices"]
+        assert (cut["finish_reason"], cut["message"]["content"]) == ("length", f"<tool_call>\n{CALL[:31]}")
+        assert last_grammar_allows(harness, HERMES_CALL)
+        assert not last_grammar_allows(harness, f"{HERMES_CALL}\n{HERMES_CALL}")
+        assert not last_grammar_allows(harness, '<tool_call>\n{"name": "g", "arguments": {}}\n</tool_call>')
+        (plain,) = (await harness.chat(tools=TOOLS, tool_choice="none")).json()["choices"]
+        assert plain["finish_reason"] == "stop" and CALL in plain["message"]["content"]
+        for param, fields in [
+            ("tool_choice", {"tool_choice": "required"}),
+            ("tool_choice", {"tools": TOOLS[:1], "tool_choice": TOOLS[1]}),
+            ("tools", {"tools": [{"type": "function", "function": {"name": 'a"b'}}]}),
+            ("guided_regex", {"guided_regex": "("}),
+        ]:
+            response = await harness.chat(**fields)
+            assert (response.status_code, response.json()["error"]["param"]) == (400, param)
+
+
+@pytest.mark.parametrize(
+    ("prompt_end", "output", "forbidden", "reasoning"),
+    [
+        ("", "<think>Hm.</think>\n\n{}", "Hm.</think>{}", "Hm."),
+        ("<think>\n", "Hm.</think>\n\n{}", "{}", "Hm."),
+        ("<think>\n\n</think>\n\n", "{}", "<think>Hm.</think>{}", None),
+    ],
+    ids=["optional", "opened", "switched off"],
+)
+async def test_reasoning_depends_on_the_prompt(
+    tmp_path: Path, prompt_end: str, output: str, forbidden: str, reasoning: str | None
+) -> None:
+    async with answering(tmp_path, HERMES + prompt_end, output) as harness:
+        response = await harness.chat("<think>", response_format={"type": "json_object"})
+        message = response.json()["choices"][0]["message"]
+        assert (message.get("reasoning"), message["content"]) == (reasoning, "{}")
+        assert last_grammar_allows(harness, output) and not last_grammar_allows(harness, forbidden)
