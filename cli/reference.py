@@ -9,7 +9,7 @@ output position, and an independent sampler then chooses each token again. This 
 Fields of an input line:
     id: A label, copied to the result.
     tokens, generated: Token ids of the prompt and of the output.
-    sampling: Optional sampling parameters. `mask: {"modulus": m}` stands in for a grammar (see `adjust_logits`).
+    sampling: Optional sampling parameters. `token_ranges` is a grammar that cycles through `[first id, last id]`.
     choice: Optional index of the output among the choices of one request.
     logprobs: Optional. For each output token, `[logprob, [[top id, top logprob], ...]]`.
 
@@ -60,10 +60,9 @@ def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output:
         logits[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
     for token, bias in sampling.get("logit_bias", {}).items():
         logits[int(token)] += bias
-    if sampling.get("mask"):
-        # As with a real grammar, the allowed tokens depend on the whole output so far.
-        modulus = sampling["mask"]["modulus"]
-        logits[np.arange(len(logits)) % modulus != (len(output) + sum(output)) % modulus] = -np.inf
+    if ranges := sampling.get("token_ranges"):
+        first, last = ranges[len(output) % len(ranges)]
+        logits[:first] = logits[last + 1 :] = -np.inf
     return logits
 
 

@@ -39,6 +39,7 @@ class AllocationRequest:
         max_new_tokens: The longest possible output.
         min_cached_tokens: The prefix length that must already be cached or in another admitted request's prompt.
         chain: Consecutive stored chunks that could be restored.
+        recompute: Whether prefill must start at position 0, whatever is cached or stored.
     """
 
     namespace: Namespace
@@ -46,6 +47,7 @@ class AllocationRequest:
     max_new_tokens: int
     min_cached_tokens: int = 0
     chain: tuple[ChunkEntry, ...] = ()
+    recompute: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,8 @@ class Admission:
         """
         if assignment in self._accounting.reservations:
             raise PageStateError(f"{assignment} already has a reservation")
+        if request.recompute:
+            return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), ())
         match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
         cached_tokens = match.end if match else 0
         if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
@@ -135,7 +139,7 @@ class Admission:
         needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
 
         route.reservation = reservation = Reservation(
-            assignment, route, max_end, cached_tokens, in_place, first_own_page
+            assignment, route, max_end, cached_tokens, in_place, first_own_page, request.recompute
         )
         if branch and not copy_source:
             # Share before evicting, so that one common page does not protect the rest of a long source route.

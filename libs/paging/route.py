@@ -109,6 +109,7 @@ class Reservation:
         cached_tokens: Length of the prefix that it found on the device.
         in_place: Whether it extends an existing route instead of a new one.
         first_own_page: The first page table index that it fills from its own pages.
+        recompute: Whether it must not start from a cached prefix.
         spare: For each layer group, the reserved pages that are not mapped yet.
         copies: Copy-on-write operations still to be made. Their source pages are pinned.
         copy_source: The route that they copy from.
@@ -123,6 +124,7 @@ class Reservation:
     cached_tokens: int
     in_place: bool
     first_own_page: int
+    recompute: bool = False
     spare: list[list[int]] = field(default_factory=list)
     copies: list[PageCopy] = field(default_factory=list)
     copy_source: Route | None = None
@@ -134,7 +136,7 @@ class Reservation:
     def can_switch_prefix(self) -> bool:
         """Whether the request could still exchange its cached prefix for a longer one."""
         has_computed = self.route.end != max(self.cached_tokens, self.restored_end)
-        return not (self.in_place or self.restoring or has_computed)
+        return not (self.recompute or self.in_place or self.restoring or has_computed)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

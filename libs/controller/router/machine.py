@@ -448,7 +448,7 @@ class RouterMachine:
         reported, delivered = result.usage.generated_tokens, attempt.delivered
         if result.status is ResultStatus.INVALID:
             if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
-                self._end_attempt(state, Outcome.FAILED, "invalid request")  # The error may quote the tenant's grammar.
+                self._end_attempt(state, Outcome.FAILED, result.error)
                 self._fail(state, StatusCode.INVALID_ARGUMENT, result.error)
         elif result.status is not ResultStatus.COMPLETED:
             failed = result.status is ResultStatus.FAILED
@@ -470,7 +470,9 @@ class RouterMachine:
             if state.first_usage is None:
                 state.first_usage = result.usage
             self._store_result(attempt, result)
-            self._effects.append(_measurement(attempt, result))
+            # Predictions cover neither a prefix that is not advertised yet nor the work of prompt logprobs.
+            if not (state.request.preferred_worker or state.request.scores_prompt):
+                self._effects.append(_measurement(attempt, result))
             self._complete(state, result.finish_reason)
 
     def _on_offer_timeout(self, event: OfferTimedOut) -> None:

@@ -196,7 +196,7 @@ class Interpreter:
                 self._heartbeats.send_soon()
                 self._dispatch(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
             case TokensGenerated():
-                self._dispatch(TokensSampled(assignment, event.tokens, event.logprobs))
+                self._dispatch(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
             case RangeCompleted():
                 self._checkpoint(admitted.offer, event.range)
             case JobEnded():
@@ -205,7 +205,7 @@ class Interpreter:
     def _on_job_ended(self, event: JobEnded) -> None:
         assignment = event.assignment
         if event.error:
-            self._dispatch(RunFailed(assignment, event.error))
+            self._dispatch(RunFailed(assignment, event.error, event.invalid))
         elif not event.cancelled:
             self._dispatch(Finished(assignment, event.finish_reason))
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.

@@ -17,6 +17,15 @@ One *assignment* (an attempt to run a request on this worker) goes through these
 Checkpoints outlive their assignment. The engine announces each completed token range with `RangeCompleted` or from
 `release`. The checkpointer may then `capture` it, and always ends with `settle_checkpoint`.
 
+An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
+
+- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. It is scheduled
+  before waiting new requests, because its client is in the middle of a stream.
+- A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
+  allowed wherever it may end, even before `min_tokens` if nothing else is.
+- A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
+- A prompt's full pages can be shared from its first output token on, which is when its other choices arrive.
+
 Threads: `capture` is called on the checkpointer's capture thread and may block. Everything else, including the event
 sink, runs on the worker's event loop. Methods that are not `async` must answer from local state without waiting for a
 device step.
@@ -33,6 +42,7 @@ from libs.continuation.layout import Layout
 from libs.continuation.objects import ObjectView
 from libs.controller.catalog_facts import ChunkEntry, LayerGroup, Model
 from libs.controller.protocol import (
+    NO_PROMPT_LOGPROBS,
     AssignmentId,
     DeclineReason,
     DecodeCost,
@@ -40,6 +50,7 @@ from libs.controller.protocol import (
     GenerationRequest,
     Pages,
     PrefillCost,
+    PromptLogprobs,
     Resident,
     TierCost,
     TokenLogprobs,
@@ -141,6 +152,10 @@ class AdmissionError(Exception):
         self.reason = reason
 
 
+class InvalidJobError(ValueError):
+    """No worker could run the request. Engines report this as `JobEnded.invalid`; it must not quote tenant data."""
+
+
 # --- Events, in the order in which a job (a submitted assignment) produces them ---
 
 
@@ -178,11 +193,17 @@ class PrefillFinished:
 
 @dataclass(frozen=True, slots=True)
 class TokensGenerated:
-    """Output tokens from one step, including a stop token. `logprobs` has one entry per token if requested."""
+    """Output tokens from one step, including a stop token.
+
+    Attributes:
+        logprobs: One entry per token if requested. The values are finite and come from the raw logits.
+        prompt_logprobs: Set with the job's first token if the request `scores_prompt`.
+    """
 
     assignment: AssignmentId
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,12 +216,21 @@ class RangeCompleted:
 
 @dataclass(frozen=True, slots=True)
 class JobEnded:
-    """A job's last event: the device no longer touches its memory. Exactly one optional field is set."""
+    """A job's last event: the device no longer touches its memory.
+
+    Exactly one of `finish_reason`, `error` and `cancelled` is set. `invalid` marks an error as the request's own fault,
+    which reaches the client as a 400 and is not retried.
+    """
 
     assignment: AssignmentId
     finish_reason: FinishReason = FinishReason.UNSPECIFIED
     error: str = ""
     cancelled: bool = False
+    invalid: bool = False
+
+    @classmethod
+    def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:
+        return cls(assignment, error=str(error) or type(error).__name__, invalid=isinstance(error, InvalidJobError))
 
 
 EngineEvent = JobStarted | PrefillProgress | PrefillFinished | TokensGenerated | RangeCompleted | JobEnded

@@ -6,6 +6,7 @@ A *lane* is a slot for one sequence in a worker's batch.
 from __future__ import annotations
 
 import asyncio
+from bisect import insort
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,20 +16,21 @@ import numpy as np
 
 from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.objects import ObjectView
-from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost, TokenLogprobs
+from libs.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from libs.paging.tables import GroupPages
 from libs.supervision import spawn
 from services.worker.engines.base import (
     EngineEvent,
     EngineInfo,
     GroupKV,
+    InvalidJobError,
     JobEnded,
     JobStarted,
     PrefillFinished,
     PrefillProgress,
     TokensGenerated,
 )
-from services.worker.engines.echo.model import LAYOUT, echo_model, echo_token
+from services.worker.engines.echo.model import LAYOUT, echo_logprobs, echo_model, echo_prompt_logprobs, echo_token
 from services.worker.engines.paged.engine import PagedEngine
 from services.worker.engines.paged.job import Job
 from services.worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
@@ -99,11 +101,11 @@ class EchoEngine(PagedEngine):
             await asyncio.wait({self._task})
 
     def _enqueue(self, job: Job) -> None:
-        if grammar := job.request.sampling.grammar:
-            raise ValueError(f"grammar {grammar!r} is not supported by the echo engine; leave it empty")
+        if job.request.sampling.grammar:
+            raise InvalidJobError("the echo engine cannot follow a grammar; use a real model for structured output")
         if self._closing:
             raise RuntimeError("the worker is shutting down; retry on another worker")
-        self._waiting.append(job)
+        insort(self._waiting, job, key=lambda job: job.queue_rank)
         self._wakeup.set()
 
     def _abort(self, assignment: AssignmentId) -> None:
@@ -193,8 +195,11 @@ class EchoEngine(PagedEngine):
             events.append(PrefillFinished(assignment, lane.computed - lane.start))
         token = echo_token(request, lane.computed - request.output_start)
         lane.generated += 1
-        logprobs = (TokenLogprobs(0.0, (token,), (0.0,)),) if request.sampling.logprobs else ()
-        events.append(TokensGenerated(assignment, (token,), logprobs))
+        vocab, width = self._info.model.vocab_size, request.sampling.logprobs
+        logprobs = (echo_logprobs(token, width - 1, vocab),) if width else ()
+        scored = request.scores_prompt and lane.generated == 1
+        prompt_logprobs = echo_prompt_logprobs(request, vocab) if scored else NO_PROMPT_LOGPROBS
+        events.append(TokensGenerated(assignment, (token,), logprobs, prompt_logprobs))
         stopped = token in request.stop_token_ids
         if stopped or lane.generated >= request.max_new_tokens:
             del self._lanes[index]

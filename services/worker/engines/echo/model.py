@@ -7,7 +7,7 @@ from libs.continuation.fingerprint import Variant, fingerprint
 from libs.continuation.hashing import derive
 from libs.continuation.layout import LayerSpec, Layout
 from libs.controller.catalog_facts import Model
-from libs.controller.protocol import GenerationRequest
+from libs.controller.protocol import GenerationRequest, PromptLogprobs, TokenLogprobs
 from services.worker.engines.base import catalog_groups
 
 WINDOW = 512
@@ -40,3 +40,20 @@ def echo_token(request: GenerationRequest, index: int) -> int:
     cycle = [token for token in request.tokens[: request.output_start] if token not in stop_tokens] or [0]
     offset = request.sampling.seed if request.sampling.temperature > 0 else 0
     return cycle[(index + offset) % len(cycle)]
+
+
+def echo_logprobs(token: int, alternatives: int, vocab_size: int) -> TokenLogprobs:
+    """Describe a distribution in which `token` is certain and the ids after it are ever less likely."""
+    ranks = range(min(alternatives, vocab_size))
+    top_ids = tuple((token + rank) % vocab_size for rank in ranks)
+    return TokenLogprobs(0.0, top_ids, tuple(float(-100 * rank) for rank in ranks))
+
+
+def echo_prompt_logprobs(request: GenerationRequest, vocab_size: int) -> PromptLogprobs:
+    """Apply `echo_logprobs` to every prompt token but the first."""
+    entries = [echo_logprobs(token, request.sampling.prompt_logprobs - 1, vocab_size) for token in request.tokens[1:]]
+    return PromptLogprobs(
+        tuple(entry.logprob for entry in entries),
+        tuple(token for entry in entries for token in entry.top_ids),
+        tuple(value for entry in entries for value in entry.top_logprobs),
+    )

@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+
+from llguidance import LLTokenizer
 
 from libs.chunks.cost import CostMeter
 from libs.continuation.objects import ObjectView
@@ -20,7 +22,6 @@ from services.worker.engines.native.device import explain_cuda_errors
 from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.costs import has_converged
 from services.worker.engines.native.runtime.loop import DeviceLoop
-from services.worker.engines.native.runtime.sampling import MaskFactory
 from services.worker.engines.native.upload import Uploader
 from services.worker.engines.paged.engine import PagedEngine
 from services.worker.engines.paged.job import Job
@@ -42,7 +43,7 @@ class NativeEngine(PagedEngine):
         kv: The KV cache tensors, on the same device.
         threads: PyTorch compute threads on a CPU; 0 keeps the default.
         max_jobs: Maximum running and queued jobs.
-        grammars: The logits masks that a request may name in `sampling.grammar`.
+        tokenizer: The model's tokens. Without them, requests with a grammar are invalid.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class NativeEngine(PagedEngine):
         *,
         threads: int,
         max_jobs: int,
-        grammars: Mapping[str, MaskFactory] | None = None,
+        tokenizer: LLTokenizer | None = None,
     ) -> None:
         super().__init__(info, kv.pages)
         self.kv = kv
@@ -66,7 +67,7 @@ class NativeEngine(PagedEngine):
             max_context=info.model.max_context,
             threads=threads,
             max_jobs=max_jobs,
-            grammars=grammars,
+            tokenizer=tokenizer,
         )
 
     @property

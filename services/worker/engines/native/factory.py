@@ -6,7 +6,6 @@ The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for on
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from pathlib import Path
 
 from libs.continuation.chain import CHUNK_TOKENS
@@ -20,7 +19,7 @@ from services.worker.engines.native.engine import NativeEngine
 from services.worker.engines.native.malloc import limit_arenas
 from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
-from services.worker.engines.native.runtime.sampling import MaskFactory
+from services.worker.engines.native.runtime.grammar import load_grammar_tokenizer
 from services.worker.models.content import template_hash
 from services.worker.models.errors import ModelError
 from services.worker.models.source import resolve
@@ -42,9 +41,7 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     return build_native_engine(settings, folder, model)
 
 
-def build_native_engine(
-    settings: WorkerSettings, folder: Path, model: LoadedModel, grammars: Mapping[str, MaskFactory] | None = None
-) -> NativeEngine:
+def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedModel) -> NativeEngine:
     """Build an engine around a model that is already loaded from `folder`.
 
     Raises:
@@ -65,7 +62,8 @@ def build_native_engine(
             settings.max_num_batched_tokens,
         )
         max_jobs = settings.max_requests + settings.lanes
-        return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, grammars=grammars)
+        tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos)
+        return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, tokenizer=tokenizer)
 
 
 def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:

@@ -142,7 +142,7 @@ class PagedEngine(Engine):
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
         namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))
         allocation = AllocationRequest(
-            namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain)
+            namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain), request.scores_prompt
         )
         try:
             reserved = self.pool.reserve(assignment, allocation, time.monotonic())
@@ -184,9 +184,8 @@ class PagedEngine(Engine):
         try:
             self._enqueue(job)
         except Exception as error:
-            # A grammar can raise anything, and must fail only its own request.
             log.warning("engine rejected a request", request=job.assignment.request_id, error=str(error))
-            self._emit([JobEnded(job.assignment, error=str(error) or type(error).__name__)])
+            self._emit([JobEnded.from_error(job.assignment, error)])
 
     # --- Events ---
 

@@ -1,6 +1,6 @@
 """The contract of `engines.base.Engine`, checked against every engine through that interface alone.
 
-To test a new engine, add it to the `engine_factory` fixture.
+To test a new engine, add it to `MODEL_ENGINES` and the `engine_factory` fixture.
 """
 
 from __future__ import annotations
@@ -56,6 +56,8 @@ SETTINGS = WorkerSettings(
     echo_prefill_ms=0.001,
     echo_decode_ms=0.1,
 )
+MODEL_ENGINES = ["native"]
+needs_model = pytest.mark.parametrize("engine_factory", MODEL_ENGINES, indirect=True)
 StoredObjects = dict[tuple[str, str], bytes]
 """Encoded chunk objects by (chunk hash, layer group)."""
 
@@ -150,7 +152,7 @@ class Driver:
         return runs
 
 
-@pytest.fixture(scope="module", params=["echo", "native"])
+@pytest.fixture(scope="module", params=[*MODEL_ENGINES, "echo"])
 def engine_factory(request, tmp_path_factory):
     if request.param == "echo":
         return partial(EchoEngine, SETTINGS)
@@ -222,6 +224,66 @@ async def test_a_sampled_stream_resumes_identically_on_another_engine(driver: Dr
     assert resumed.tokens == whole.tokens[6:]
 
 
+@pytest.mark.parametrize("alternatives", [0, 1, 3])
+async def test_logprobs_have_the_requested_alternatives(driver: Driver, alternatives: int) -> None:
+    sampling = Sampling(logprobs=1 + alternatives, prompt_logprobs=1 + alternatives)
+    run = await driver.generate(prompt(20), sampling=sampling)
+    first, *later = run.events_of(TokensGenerated)
+    scores = first.prompt_logprobs
+    assert len(scores.logprobs) == 19 and len(scores.top_ids) == len(scores.top_logprobs) == 19 * alternatives
+    assert {len(entry.top_ids) for event in (first, *later) for entry in event.logprobs} == {alternatives}
+    resumed = await driver.generate(prompt(20) + run.tokens, sampling=sampling, output_start=20)
+    assert resumed.computed_tokens <= driver.info.page_size
+    assert not any(event.prompt_logprobs.logprobs for event in (*later, *resumed.events_of(TokensGenerated)))
+
+
+async def test_prompt_logprobs_bypass_cached_running_and_stored_prefixes(driver: Driver) -> None:
+    tokens, sampling = prompt(300), Sampling(prompt_logprobs=1)
+    runs = [driver.submit(driver.reserve(tokens, sampling=sampling)) for _ in range(2)]
+    for run in runs:
+        await driver.finish(run)
+    runs.append(await driver.generate(tokens, sampling=sampling, chain=stored_chain(driver.info.model, tokens)))
+    expected = runs[0].events_of(TokensGenerated)[0].prompt_logprobs.logprobs
+    for run in runs:
+        assert (run.reservation, run.computed_tokens) == (Reservation(0, ()), 300)
+        assert run.events_of(TokensGenerated)[0].prompt_logprobs.logprobs == pytest.approx(expected, abs=1e-3)
+    assert (await driver.generate(tokens)).computed_tokens <= driver.info.page_size
+
+
+async def test_choices_share_the_pages_of_a_running_prompt(driver: Driver) -> None:
+    first = driver.submit(driver.reserve(prompt(40), 1_000))
+    await until(lambda: first.tokens)
+    assert (await driver.generate(prompt(40), choice_index=1)).computed_tokens == 40 % driver.info.page_size
+    driver.engine.cancel(first.assignment)
+    await driver.finish(first)
+
+
+@needs_model
+async def test_min_tokens_counts_the_output_of_all_attempts(driver: Driver) -> None:
+    fields = {"sampling": Sampling(min_tokens=6, logit_bias=((1, 90.0), (5, 100.0))), "stop_token_ids": (1, 5)}
+    whole = await driver.generate(prompt(20), 20, **fields)
+    assert (len(whole.tokens), whole.events[-1].finish_reason) == (7, FinishReason.STOP)
+    resumed = await driver.generate(prompt(20) + whole.tokens[:4], 16, output_start=20, **fields)
+    assert resumed.tokens == whole.tokens[4:]
+
+
+@needs_model
+@pytest.mark.parametrize("stop", [1, 5, 4])
+@pytest.mark.parametrize(("min_tokens", "length"), [(0, 3), (5, 5), (20, 7)])
+async def test_a_grammar_is_followed_resumed_and_ended_by_any_stop_token(
+    driver: Driver, stop: int, min_tokens: int, length: int
+) -> None:
+    grammar = "start: <[10-19]> <[20-29]> <[30-39]>{1,5}"
+    sampling = Sampling(1.0, grammar=grammar, min_tokens=min_tokens, logit_bias=((stop, 100.0),))
+    fields = {"sampling": sampling, "stop_token_ids": (1, 4, 5)}
+    whole = await driver.generate(prompt(20), 20, **fields)
+    assert [token // 10 for token in whole.tokens[:-1]] == [1, 2, 3, 3, 3, 3, 3][:length]
+    assert (whole.tokens[-1], whole.events[-1].finish_reason) == (stop, FinishReason.STOP)
+    for cut in (1, length):
+        resumed = await driver.generate(prompt(20) + whole.tokens[:cut], 20, output_start=20, **fields)
+        assert resumed.tokens == whole.tokens[cut:]
+
+
 async def test_prefixes_are_reused_only_within_a_tenant(driver: Driver) -> None:
     first = await driver.generate(prompt(300))
     again = await driver.generate(prompt(300), min_cached_tokens=256)
@@ -246,8 +308,9 @@ async def test_every_admitted_request_completes_in_a_full_cache(driver: Driver) 
 
 async def test_an_invalid_request_fails_alone(driver: Driver) -> None:
     valid = driver.submit(driver.reserve(prompt(20)))
-    invalid = await driver.generate(prompt(20), sampling=Sampling(grammar="no such grammar"))
-    assert "grammar" in invalid.events[-1].error
+    invalid = await driver.generate(prompt(20), sampling=Sampling(grammar="no such grammar"), stop_token_ids=(1,))
+    assert "grammar" in invalid.events[-1].error and invalid.events[-1].invalid
+    assert "no such" not in invalid.events[-1].error, "errors are logged, so they must not quote the request"
     assert len((await driver.finish(valid)).tokens) == 4
 
 
@@ -271,7 +334,8 @@ async def test_close_cancels_all_jobs_and_fails_later_ones(driver: Driver) -> No
     for run in runs:
         assert run.events[-1].cancelled
         await driver.finish(run)
-    assert (await driver.finish(driver.submit(late))).events[-1].error
+    ended = (await driver.finish(driver.submit(late))).events[-1]
+    assert ended.error and not ended.invalid
 
 
 @pytest.mark.parametrize(("available_chunks", "restored_tokens"), [(4, 896), (2, 512), (0, 0)])

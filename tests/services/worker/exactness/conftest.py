@@ -15,7 +15,7 @@ import pytest
 from cli.embedded.models import DEMO_MODEL, default_cache
 from cli.exactness import Generation, ReferenceModel, reference_model
 from services.worker.models.source import resolve
-from tests.services.worker.exactness.model_worker import MASK_MODULUS, Turn
+from tests.services.worker.exactness.model_worker import TOKEN_RANGES, Turn
 from tests.services.worker.processes import Process
 from tests.support.prompts import PromptGenerator
 
@@ -66,7 +66,7 @@ def assert_exact(reference: ReferenceModel):
             assert len(turn.output) == request.max_new_tokens
             sampling = asdict(request.sampling) | {"logit_bias": dict(request.sampling.logit_bias)}
             if request.sampling.grammar:
-                sampling["mask"] = {"modulus": MASK_MODULUS}
+                sampling["token_ranges"] = TOKEN_RANGES
             prompt, output = turn.tokens[: request.output_start], turn.tokens[request.output_start :]
             assert len(turn.logprobs) == (len(output) if request.sampling.logprobs else 0)
             comparison = await reference.compare(Generation(f"turn {number}", prompt, output, sampling, turn.logprobs))

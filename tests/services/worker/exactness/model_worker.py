@@ -12,8 +12,6 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from libs.continuation.chain import TAIL_TOKENS
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
 from libs.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
@@ -46,22 +44,10 @@ from services.worker.worker import Worker
 from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
 
 TIMEOUT_S = 600.0
-MASK_MODULUS = 7
+TOKEN_RANGES = ((20, 99), (100, 199), (200, 299), (300, 399), (400, 449), (450, 499), (20, 499))
+CYCLIC_GRAMMAR = f"start: ({' '.join(f'<[{first}-{last}]>' for first, last in TOKEN_RANGES)}) start"
+"""An endless grammar that takes one token from each range in turn."""
 load_once = cache(load)
-
-
-class ModularMask:
-    """The test grammar of `cli/reference.py`: a token must equal the output's length plus its sum, modulo 7."""
-
-    def __init__(self, vocab: int) -> None:
-        self._residues = torch.arange(vocab) % MASK_MODULUS
-        self._required = 0
-
-    def advance(self, token: int) -> None:
-        self._required = (self._required + 1 + token) % MASK_MODULUS
-
-    def allowed(self) -> torch.Tensor:
-        return self._residues == self._required
 
 
 class Turn:
@@ -207,7 +193,7 @@ async def run_worker(
         "min_hedge_delay_ms": 60_000,
     }
     settings = WorkerSettings(**{**defaults, **(stores or {}), **overrides})
-    engine = build_native_engine(settings, folder, model, {"modular": partial(ModularMask, model.descriptor.vocab)})
+    engine = build_native_engine(settings, folder, model)
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
         storage, registration = NullStorage(engine), FakeRegistration()

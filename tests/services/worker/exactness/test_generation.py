@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from libs.controller.protocol import ResultStatus, Sampling
-from tests.services.worker.exactness.model_worker import Turn, run_worker
+from tests.services.worker.exactness.model_worker import CYCLIC_GRAMMAR, Turn, run_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -27,8 +27,8 @@ SAMPLING = {
     "combined": sampled(
         top_p=0.95, top_k=50, min_p=0.02, repetition_penalty=1.1, presence_penalty=0.2, frequency_penalty=0.2
     ),
-    "grammar": sampled(grammar="modular"),
-    "greedy_grammar": Sampling(grammar="modular"),
+    "grammar": sampled(grammar=CYCLIC_GRAMMAR),
+    "greedy_grammar": Sampling(grammar=CYCLIC_GRAMMAR),
     "logprobs": sampled(logprobs=5),
     "greedy_logprobs": Sampling(logprobs=1),
 }
@@ -94,11 +94,11 @@ async def test_concurrent_branches_share_a_prefix(folder, prompts, text, assert_
 
 @pytest.mark.parametrize("name", SAMPLING)
 async def test_sampled_and_resumed_streams(name: str, folder, prompts, assert_exact, soak: bool) -> None:
-    sampling = SAMPLING[name]
+    fields = {"sampling": SAMPLING[name], "stop_token_ids": (1,) if SAMPLING[name].grammar else ()}
     async with run_worker(folder) as worker:
-        turns = [await worker.submit(prompt, 32, sampling=sampling) for prompt in prompts[: 40 if soak else 2]]
+        turns = [await worker.submit(prompt, 32, **fields) for prompt in prompts[: 40 if soak else 2]]
         for number, prompt in enumerate(prompts[: 3 if soak else 1]):
-            first = worker.submit(prompt, 2_000, sampling=sampling)
+            first = worker.submit(prompt, 2_000, **fields)
 
             def interrupt(turn: Turn = first, after: int = 9 - 4 * number) -> None:
                 if len(turn.output) >= after:
@@ -106,18 +106,18 @@ async def test_sampled_and_resumed_streams(name: str, folder, prompts, assert_ex
 
             first.on_tokens = interrupt
             assert await first.status() is ResultStatus.CANCELLED
-            resumed = await worker.follow_up(first, [], 24, sampling=sampling, output_start=len(prompt))
+            resumed = await worker.follow_up(first, [], 24, output_start=len(prompt), **fields)
             assert resumed.usage.cached_tokens > 0
             resumed.logprobs[:0] = first.logprobs
             turns.append(resumed)
     await assert_exact(turns)
 
 
-async def test_an_unknown_grammar_fails_only_its_request(folder, text) -> None:
+async def test_an_invalid_grammar_fails_only_its_request(folder, text) -> None:
     async with run_worker(folder) as worker:
-        turn = worker.submit(text.prompt(50), 4, sampling=Sampling(grammar="sonnet"))
-        assert await turn.status() is ResultStatus.FAILED
-        assert "'sonnet' is unknown (available: modular)" in turn.result.error
+        turn = worker.submit(text.prompt(50), 4, sampling=Sampling(grammar="sonnet"), stop_token_ids=(1,))
+        assert await turn.status() is ResultStatus.INVALID
+        assert "grammar is invalid" in turn.result.error
         await worker.submit(text.prompt(50), 4)
         await worker.wait_idle()
 

@@ -2,7 +2,7 @@
 
 
 class JobRejectedError(ValueError):
-    """A job is invalid, or the step loop is full or closed. Other jobs are not affected."""
+    """This step loop cannot take a job, for example because it is full or closed. Other jobs are not affected."""
 
 
 class NotFiniteError(ArithmeticError):

@@ -5,8 +5,8 @@ scheduled tokens, samples, and passes the events to the sink. Every job ends wit
 the loop no longer touches its pages.
 
 An error in a job's page tables, logits or grammar fails that job, and an error in the forward pass fails that batch.
-After any failure the loop tests the device. If that test fails, or anything else raises, the loop cancels all jobs and
-crashes its thread, which stops the worker.
+Unless the request was invalid, the loop then tests the device. If that test fails, or anything else raises, the loop
+cancels all jobs and crashes its thread, which stops the worker.
 """
 
 from __future__ import annotations
@@ -16,28 +16,41 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
 import torch
+from llguidance import LLTokenizer
 from torch import Tensor
 
-from libs.controller.protocol import AssignmentId
-from services.worker.engines.base import EngineEvent, EventSink, JobEnded, JobStarted, PrefillFinished, PrefillProgress
+from libs.controller.protocol import MAX_PROMPT_LOGPROBS, AssignmentId
+from services.worker.engines.base import (
+    EngineEvent,
+    EventSink,
+    InvalidJobError,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    PrefillProgress,
+)
 from services.worker.engines.native.attention.backend import StepState
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.attention.step import PageTables, Span, build_step, first_page
 from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.costs import Backlog, StepCosts
 from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
+from services.worker.engines.native.runtime.grammar import Grammar, validate_grammar
 from services.worker.engines.native.runtime.health import check_device
 from services.worker.engines.native.runtime.lanes import Lane
-from services.worker.engines.native.runtime.sampling import MaskFactory, Sampler, create_mask, validate_sampling
+from services.worker.engines.native.runtime.sampling import Sampler, validate_sampling
 from services.worker.engines.paged.job import Job
 from services.worker.engines.paged.scheduler import Batch, BatchLimits, schedule, steps_until_free_lane
 
 _log = logging.getLogger(__name__)
+
+_MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
 
 
 class DeviceLoop:
@@ -51,7 +64,7 @@ class DeviceLoop:
         max_context: Maximum tokens of prompt plus output.
         threads: PyTorch compute threads on a CPU; 0 keeps the default.
         max_jobs: Maximum running and waiting jobs.
-        grammars: The logits masks that a request may name.
+        tokenizer: The model's tokens. Without them, requests with a grammar are invalid.
     """
 
     def __init__(
@@ -64,7 +77,7 @@ class DeviceLoop:
         max_context: int,
         threads: int = 0,
         max_jobs: int = 64,
-        grammars: Mapping[str, MaskFactory] | None = None,
+        tokenizer: LLTokenizer | None = None,
     ) -> None:
         if max_context > model.descriptor.max_context:
             raise ValueError(f"max_context={max_context} exceeds the model's limit of {model.descriptor.max_context}")
@@ -75,7 +88,9 @@ class DeviceLoop:
         self._max_context = max_context
         self._threads = threads
         self._max_jobs = max_jobs
-        self._grammars = grammars or {}
+        self._tokenizer = tokenizer
+        # With a thread per lane, one slow grammar does not delay the masks of other jobs.
+        self._grammar_threads = ThreadPoolExecutor(limits.lanes, thread_name_prefix="grammar")
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
         # Used only by the loop's thread.
         self._tables = PageTables(
@@ -100,13 +115,13 @@ class DeviceLoop:
         """Queue a job.
 
         Raises:
-            JobRejectedError: If the job is invalid, or the loop is full or closed. A grammar may raise other errors.
+            InvalidJobError: If no worker could run the request.
+            JobRejectedError: If the job does not fit, or the loop is full or closed.
         """
         request = job.request
         self._validate(job)
         # Replaying a resumed job's output into its sampler can be slow, so it is done on the caller's thread.
-        mask = create_mask(request.sampling.grammar, self._grammars)
-        sampler = Sampler(request.sampling, request.tokens, request.output_start, request.choice_index, mask)
+        sampler = Sampler(request.sampling, request.tokens, request.output_start, request.choice_index)
         with self._lock:
             assignments = self._assignments()
             if self._closing:
@@ -168,7 +183,7 @@ class DeviceLoop:
         return [*(lane.job.assignment for lane in self._lanes.values()), *self._waiting]
 
     def _validate(self, job: Job) -> None:
-        """Raise `JobRejectedError` for a job that could not run to its end."""
+        """Raise the errors of `submit` for a job that could not run to its end."""
         request, length, vocab = job.request, len(job.request.tokens), self._model.descriptor.vocab
         if not 0 <= job.cached_tokens < length:
             raise JobRejectedError(f"{job.cached_tokens} of {length} tokens are cached; the last must be computed")
@@ -188,6 +203,10 @@ class DeviceLoop:
             if group.window is None and mapped < needed:
                 raise JobRejectedError(f"group {group.name} has {mapped} of the {needed} pages the job needs")
         validate_sampling(request.sampling, vocab)
+        if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
+            raise InvalidJobError(f"{values} prompt logprobs were requested; ask for at most {MAX_PROMPT_LOGPROBS}")
+        if request.sampling.grammar:
+            validate_grammar(request, self._tokenizer)
 
     # --- The loop's thread ---
 
@@ -207,6 +226,7 @@ class DeviceLoop:
                 self._closing = True
                 self._cancelled.update(self._assignments())
             self._emit(self._end_cancelled_jobs())
+            self._grammar_threads.shutdown(wait=False, cancel_futures=True)
 
     def _wait_for_work(self) -> bool:
         """Block while there are no jobs. Return False once the loop is closing."""
@@ -232,23 +252,27 @@ class DeviceLoop:
             self._cancelled.discard(assignment)
 
     def _fail(self, job: Job, error: Exception) -> JobEnded:
-        _log.error("job %r failed", job.assignment, exc_info=error)
-        self._job_errors.append(error)
+        if not isinstance(error, InvalidJobError):
+            _log.error("job %r failed", job.assignment, exc_info=error)
+            self._job_errors.append(error)
         self._remove(job.assignment)
-        return JobEnded(job.assignment, error=str(error) or type(error).__name__)
+        return JobEnded.from_error(job.assignment, error)
 
-    def _schedule(self, waiting: Sequence[int] = ()) -> Batch:
-        return schedule([lane.view() for lane in self._lanes.values()], waiting, self._limits)
+    def _next_batch(self) -> Batch:
+        if masks := [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]:
+            wait(masks, _MASK_WAIT_S)
+        return schedule([lane.view() for lane in self._lanes.values() if lane.ready], (), self._limits)
 
     def _fill_lanes(self) -> list[JobEnded]:
         """Move waiting jobs into free lanes, and return the events of those that failed to start."""
         with self._lock:
-            waiting = list(self._waiting.values())
+            waiting = sorted(self._waiting.values(), key=lambda entry: entry[0].queue_rank)
         failures = []
-        refills = self._schedule([job.prefill_tokens for job, _ in waiting]).refills
+        views = [lane.view() for lane in self._lanes.values()]
+        refills = schedule(views, [job.prefill_tokens for job, _ in waiting], self._limits).refills
         for index, (job, sampler) in zip(refills, waiting, strict=False):
             try:
-                lane = Lane(index, job, sampler, next(self._admission_order), self._begin(job))
+                lane = Lane(index, job, sampler, self._grammar(job), next(self._admission_order), self._begin(job))
             except Exception as error:
                 failures.append(self._fail(job, error))
                 continue
@@ -256,6 +280,11 @@ class DeviceLoop:
                 del self._waiting[job.assignment]
                 self._lanes[index] = lane
         return failures
+
+    def _grammar(self, job: Job) -> Grammar | None:
+        if not job.request.sampling.grammar or self._tokenizer is None:
+            return None
+        return Grammar(job.request, self._tokenizer, self._model.descriptor.vocab, self._grammar_threads)
 
     def _begin(self, job: Job) -> int:
         """Make a job's copy-on-write copies, and return the position at which its prefill starts."""
@@ -268,9 +297,9 @@ class DeviceLoop:
 
     def _step(self) -> list[EngineEvent]:
         """Schedule one batch, run it, and record how long it took."""
+        batch = self._next_batch()
         with self._lock:
             self._step_started_s = time.perf_counter()
-        batch = self._schedule()
         token_counts = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)
         lanes = {self._lanes[index].job.assignment: self._lanes[index] for index in token_counts}
         # This is sent before the forward pass, because the worker measures queue time up to this event.
@@ -301,6 +330,8 @@ class DeviceLoop:
 
     def _prepare_span(self, lane: Lane, count: int) -> Span:
         """Map pages for a lane's next `count` tokens, and upload its page tables if they have changed."""
+        if lane.grammar is not None:
+            lane.grammar.mask.result()  # Raises for an invalid grammar, before any device time is spent on it.
         span, page_size = lane.next_span(count), self._kv.page_size
         changed = lane.job.pages.prepare(span.end)
         for group in self._kv.layout.groups:
@@ -342,6 +373,7 @@ class DeviceLoop:
         """
         step = build_step(self._tables, decodes, prefills, self._model.dtype)
         hidden = self._model.hidden(StepState(step, self._kv))
+        self._score_prompts([*decodes, *prefills], hidden)
         if not len(step.logit_rows):
             if self._model.device.type == "cuda":
                 torch.cuda.current_stream(self._model.device).synchronize()
@@ -350,12 +382,19 @@ class DeviceLoop:
         max_logits, argmax = logits.max(dim=1)
         return list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
 
+    def _score_prompts(self, spans: Sequence[Span], hidden: Tensor) -> None:
+        row = 0
+        for span in spans:
+            if scorer := self._lanes[span.lane].scorer:
+                scorer.add(hidden[row : row + len(span.tokens)], self._model.logits)
+            row += len(span.tokens)
+
     def _sample(self, lane: Lane, logits: Tensor, max_logit: float, argmax: int) -> list[EngineEvent]:
         try:
             if math.isnan(max_logit):
                 raise NotFiniteError(f"the logits at position {len(lane.tokens)} contain NaN")
             events = lane.sample(logits, argmax)
-        except Exception as error:  # A grammar can raise anything.
+        except Exception as error:
             return [self._fail(lane.job, error)]
         if lane.generated == 1:
             events.insert(0, PrefillFinished(lane.job.assignment, lane.computed - lane.start))

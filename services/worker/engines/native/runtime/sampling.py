@@ -4,7 +4,7 @@ The steps run in a fixed order, and ties always go to the lowest token id:
 
 1. The repetition penalty applies to tokens in the prompt and the output (Keskar et al., "CTRL", 2019).
 2. The frequency and presence penalties apply to tokens in the output, as in OpenAI's API.
-3. The logit bias is added, and the grammar masks forbidden tokens.
+3. The logit bias is added, and the tokens that the grammar or `min_tokens` forbids are masked.
 4. At temperature 0 the largest logit wins. Otherwise a float64 softmax is truncated by top-k, top-p and then min-p.
 5. A random number that depends only on the seed, position and choice index selects from the cumulative distribution.
 """
@@ -13,45 +13,21 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
-from libs.controller.protocol import Sampling, TokenLogprobs
-from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
+from libs.controller.protocol import Sampling
+from services.worker.engines.base import InvalidJobError
+from services.worker.engines.native.runtime.errors import NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
 
 _SHORTLIST = 2048  # top_p tries this many tokens before it sorts the whole vocabulary.
 
 
-class LogitsMask(Protocol):
-    """The state of a grammar that constrains one output."""
-
-    def advance(self, token: int) -> None:
-        """Consume the next output token. A resumed stream replays its earlier output through this method."""
-
-    def allowed(self) -> Tensor | None:
-        """Return a bool `[vocab]` tensor of the tokens that may come next, or None to allow all."""
-
-
-MaskFactory = Callable[[], LogitsMask]
-"""Creates a grammar's state for an empty output. Segue has no built-in grammars; the engine is given them by name."""
-
-
-def create_mask(name: str, grammars: Mapping[str, MaskFactory]) -> LogitsMask | None:
-    """Create the mask that a request names, if any. Raises `JobRejectedError` for an unknown name."""
-    if not name:
-        return None
-    if name not in grammars:
-        available = ", ".join(sorted(grammars)) or "none"
-        raise JobRejectedError(f"grammar {name!r} is unknown (available: {available}); leave it empty for no grammar")
-    return grammars[name]()
-
-
 def validate_sampling(sampling: Sampling, vocab: int) -> None:
-    """Raise `JobRejectedError` for the first parameter that is out of range."""
+    """Raise `InvalidJobError` for the first parameter that is out of range."""
     valid_bias = all(0 <= token < vocab and not math.isnan(bias) for token, bias in sampling.logit_bias)
     checks = (
         ("temperature", 0 <= sampling.temperature < math.inf, "finite and at least 0"),
@@ -63,11 +39,12 @@ def validate_sampling(sampling: Sampling, vocab: int) -> None:
         ("frequency_penalty", math.isfinite(sampling.frequency_penalty), "finite"),
         ("logit_bias", valid_bias, f"a map from token ids below {vocab} to numbers"),
         ("logprobs", 0 <= sampling.logprobs <= vocab, f"between 0 and {vocab}"),
+        ("prompt_logprobs", 0 <= sampling.prompt_logprobs <= vocab, f"between 0 and {vocab}"),
         ("seed", 0 <= sampling.seed < 1 << 64, "an unsigned 64-bit integer"),
     )
     for name, valid, requirement in checks:
         if not valid:
-            raise JobRejectedError(f"{name}={getattr(sampling, name)!r} must be {requirement}")
+            raise InvalidJobError(f"{name}={getattr(sampling, name)!r} must be {requirement}")
 
 
 class Sampler:
@@ -76,12 +53,11 @@ class Sampler:
     Args:
         sampling: The request's parameters. Zero disables a parameter.
         tokens: The prompt, followed by the earlier output if the stream is being resumed.
-        output_start: Where that output starts. It is replayed to rebuild the penalties and the grammar's state.
+        output_start: Where that output starts. It is replayed to rebuild the penalties.
         choice: The index of this completion in a request with `n > 1`.
-        mask: The grammar, if any.
 
     Attributes:
-        takes_argmax: Whether every token is the argmax of the raw logits, which the caller can batch.
+        takes_argmax: Whether an unmasked token is the argmax of the raw logits, which the caller can batch.
     """
 
     def __init__(
@@ -90,14 +66,12 @@ class Sampler:
         tokens: Sequence[int] = (),
         output_start: int = 0,
         choice: int = 0,
-        mask: LogitsMask | None = None,
     ) -> None:
         self._sampling = sampling
         self._choice = choice
-        self._mask = mask
         self._penalize_repeats = sampling.repetition_penalty not in (0.0, 1.0)
         penalized = self._penalize_repeats or sampling.presence_penalty or sampling.frequency_penalty
-        self.takes_argmax = mask is None and not (sampling.temperature or sampling.logit_bias or penalized)
+        self.takes_argmax = not (sampling.temperature or sampling.logit_bias or penalized)
         self._output_counts: Counter[int] = Counter()
         self._seen = set(tokens[:output_start] if self._penalize_repeats else ())
         for token in tokens[output_start:]:
@@ -108,25 +82,16 @@ class Sampler:
         self._output_counts[token] += 1
         if self._penalize_repeats:
             self._seen.add(token)
-        if self._mask is not None:
-            self._mask.advance(token)
 
-    def logprobs(self, logits: Tensor, token: int) -> TokenLogprobs:
-        """Return log-probabilities under the raw `[vocab]` logits. `logprobs=1` asks for no alternative tokens."""
-        logprobs = logits.double().log_softmax(0)
-        if self._sampling.logprobs <= 1:
-            return TokenLogprobs(float(logprobs[token]))
-        ids = torch.nonzero(_top_k_mask(logprobs, self._sampling.logprobs)).flatten()
-        values, order = logprobs[ids].sort(descending=True, stable=True)
-        return TokenLogprobs(float(logprobs[token]), tuple(ids[order].tolist()), tuple(values.tolist()))
-
-    def sample(self, logits: Tensor, position: int) -> int:
+    def sample(self, logits: Tensor, position: int, allowed: Tensor | None = None) -> int:
         """Choose the token at `position` in the sequence from its raw `[vocab]` logits, which are left unchanged.
+
+        `allowed` is a bool `[vocab]` mask, or None to allow every token.
 
         Raises:
             NotFiniteError: If a logit is NaN or every token is masked.
         """
-        adjusted = self._adjust_logits(logits)
+        adjusted = self._adjust_logits(logits, allowed)
         sampling = self._sampling
         max_logit = float(adjusted.max())
         if math.isnan(max_logit) or max_logit == -math.inf:
@@ -136,7 +101,7 @@ class Sampler:
         scaled = (adjusted.double() - max_logit) / sampling.temperature
         return inverse_cdf(_truncate(scaled.exp_(), sampling), uniform(sampling.seed, position, self._choice))
 
-    def _adjust_logits(self, logits: Tensor) -> Tensor:
+    def _adjust_logits(self, logits: Tensor, allowed: Tensor | None) -> Tensor:
         """Return a copy of the logits with the penalties, the bias and the mask applied."""
         sampling = self._sampling
         adjusted = logits.float().clone()
@@ -153,7 +118,6 @@ class Sampler:
             ids = torch.tensor([token for token, _ in sampling.logit_bias], dtype=torch.int64, device=device)
             bias = torch.tensor([value for _, value in sampling.logit_bias], dtype=torch.float32, device=device)
             adjusted.index_add_(0, ids, bias)
-        allowed = self._mask.allowed() if self._mask is not None else None
         if allowed is not None:
             adjusted.masked_fill_(~allowed.to(device), float("-inf"))
         return adjusted
@@ -172,9 +136,9 @@ def inverse_cdf(weights: Tensor, quantile: float) -> int:
 def _truncate(weights: Tensor, sampling: Sampling) -> Tensor:
     """Zero the weights that top-k, top-p and min-p exclude. The weights are scaled so that the largest is 1."""
     if 0 < sampling.top_k < len(weights):
-        weights = torch.where(_top_k_mask(weights, sampling.top_k), weights, 0.0)
+        weights = torch.where(top_k_mask(weights, sampling.top_k), weights, 0.0)
     if 0.0 < sampling.top_p < 1.0:
-        weights = torch.where(_top_k_mask(weights, _nucleus_size(weights, sampling.top_p)), weights, 0.0)
+        weights = torch.where(top_k_mask(weights, _nucleus_size(weights, sampling.top_p)), weights, 0.0)
     if sampling.min_p > 0.0:
         weights = torch.where(weights >= sampling.min_p, weights, 0.0)
     return weights
@@ -189,7 +153,7 @@ def _nucleus_size(weights: Tensor, top_p: float) -> int:
     return min(int((cumulative < target).sum()) + 1, len(weights))
 
 
-def _top_k_mask(values: Tensor, count: int) -> Tensor:
+def top_k_mask(values: Tensor, count: int) -> Tensor:
     """Return a bool mask of the `count` largest values. Unlike `torch.topk`, ties go to the lowest index."""
     if count >= len(values):
         return torch.ones_like(values, dtype=torch.bool)

@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import torch
+from llguidance import LLTokenizer
 from transformers import AutoModelForCausalLM
 
 from libs.controller.protocol import GenerationRequest, Sampling
@@ -90,6 +91,7 @@ class Harness:
     pages: int = 1400
     max_context: int = 4096
     max_jobs: int = 64
+    tokenizer: LLTokenizer | None = None
     on_events: Callable[[Sequence[EngineEvent]], None] | None = None
     batches: list[list[EngineEvent]] = field(default_factory=list)
 
@@ -109,6 +111,7 @@ class Harness:
             max_context=self.max_context,
             threads=1,
             max_jobs=self.max_jobs,
+            tokenizer=self.tokenizer,
         )
         self.uploads = self.loop._tables.upload = Mock(wraps=self.loop._tables.upload)
 

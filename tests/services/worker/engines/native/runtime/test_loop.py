@@ -15,6 +15,7 @@ from libs.controller.protocol import Sampling
 from libs.paging.tables import JobStart
 from services.worker.engines.base import (
     EngineEvent,
+    InvalidJobError,
     JobEnded,
     JobStarted,
     PrefillFinished,
@@ -295,7 +296,7 @@ def test_a_forward_pass_error_fails_only_its_batch(
 )
 def test_invalid_jobs_are_rejected(tiny: ModelPair, harness: Harness, change: dict[str, object], reason: str) -> None:
     job = harness.job("a", tiny.prompt(20, seed=15), 12)
-    with pytest.raises(JobRejectedError, match=reason):
+    with pytest.raises(InvalidJobError if "sampling" in change else JobRejectedError, match=reason):
         harness.loop.submit(
             replace(job, **change)
             if "cached_tokens" in change

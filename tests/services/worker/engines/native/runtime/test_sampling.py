@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libs.controller.protocol import Sampling
-from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
+from services.worker.engines.base import InvalidJobError
+from services.worker.engines.native.runtime.errors import NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
 from services.worker.engines.native.runtime.sampling import Sampler, inverse_cdf, validate_sampling
 from tests.services.worker.engines.native.harness import Harness, ModelPair
@@ -102,28 +103,9 @@ def test_frequencies_follow_the_distribution() -> None:
     np.testing.assert_allclose(frequencies, logits.softmax(0).numpy(), atol=0.025)
 
 
-class OddTokens:
-    """A grammar that allows odd ids only, and after an id divisible by three nothing below 10."""
-
-    def __init__(self) -> None:
-        self.last = -1
-        self.seen: list[int] = []
-
-    def advance(self, token: int) -> None:
-        self.seen.append(token)
-        self.last = token
-
-    def allowed(self) -> torch.Tensor | None:
-        ids = torch.arange(32)
-        return (ids % 2 == 1) & (ids >= 10 if self.last % 3 == 0 else ids >= 0)
-
-
-def test_mask_wins_over_bias_and_is_replayed() -> None:
-    grammar = OddTokens()
-    sampler = Sampler(Sampling(logit_bias=((2, 100.0),)), [5, 8, 9], 1, 0, grammar)
-    assert grammar.seen == [8, 9]
-    token = sampler.sample(torch.zeros(32), 3)
-    assert token == 11
+def test_mask_wins_over_bias() -> None:
+    sampler = Sampler(Sampling(logit_bias=((2, 100.0),)))
+    assert sampler.sample(torch.zeros(32), 3, torch.arange(32) > 10) == 11
 
 
 def test_nan_and_nothing_allowed_are_errors() -> None:
@@ -149,18 +131,8 @@ def test_nan_and_nothing_allowed_are_errors() -> None:
     ],
 )
 def test_parameters_out_of_range_are_refused_by_name(invalid: dict[str, float]) -> None:
-    with pytest.raises(JobRejectedError, match=next(iter(invalid))):
+    with pytest.raises(InvalidJobError, match=next(iter(invalid))):
         validate_sampling(Sampling(**invalid), 32)
-
-
-def test_logprobs_come_from_the_raw_logits() -> None:
-    logits = torch.tensor([0.0, 2.0, 2.0, 1.0])
-    actual = Sampler(Sampling(logprobs=2)).logprobs(logits, 3)
-    expected = logits.double().log_softmax(0).tolist()
-    assert actual.logprob == pytest.approx(expected[3])
-    assert actual.top_ids == (1, 2)
-    assert actual.top_logprobs == pytest.approx(expected[1:3])
-    assert Sampler(Sampling(logprobs=1)).logprobs(logits, 0).top_ids == ()
 
 
 CASES = {
