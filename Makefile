@@ -8,7 +8,7 @@ PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
 BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.py))))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-full $(addprefix test-,$(SERVICES)) bench k8s-check lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-full test-clients $(addprefix test-,$(SERVICES)) bench k8s-check lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -47,6 +47,15 @@ test-slow: setup  ## Run only the slow fault suites.
 
 test-full: setup  ## Run all tests (ARGS=--soak for their full sizes).
 	@$(PYTEST) $(ARGS)
+
+.venv-clients/.installed: tests/clients/requirements.txt
+	@echo "setting up $(@D) (once; a few minutes)"
+	@$(PYTHON) -m venv $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs and benchmark tools against a live cluster.
+	@.venv-clients/bin/python -m pytest tests/clients --segue=$(BIN)/segue $(ARGS)
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(PYTHON) -m venv $@
