@@ -11,6 +11,7 @@ from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 
+from services.ingress.anthropic.routes import ROUTES as ANTHROPIC_ROUTES
 from services.ingress.errors import ApiError
 from services.ingress.http.endpoint import Endpoint, Exchange, JsonResponse, new_request_id
 from services.ingress.http.routes import Route, openapi_document
@@ -37,6 +38,7 @@ def build_app(api: ApiContext) -> Starlette:
 def _routes() -> list[Route[ApiContext]]:
     return [
         *OPENAI_ROUTES,
+        *ANTHROPIC_ROUTES,
         Route("GET", "/healthz", _healthz),
         Route("GET", "/readyz", _readyz),
         Route("GET", "/health", _readyz),  # vLLM's name

@@ -84,6 +84,7 @@ class Exchange:
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
         self._context = context
+        self._small_body = True
 
     async def admit(self, schema: type[BodyT]) -> BodyT:
         """Read the JSON body, take one of the `max_requests` slots, and return the parsed body.
@@ -101,12 +102,16 @@ class Exchange:
             raise overloaded(f"{settings.max_requests} requests are being served already.", 1.0)
         counters.running += 1
         self.resources.callback(self._release_slot)
-        small = len(raw) <= _INLINE_BODY_BYTES
-        self.memory.add(await offload(lambda: estimate_memory(raw), inline=small))
-        body = await offload(lambda: parse_body(schema, raw), inline=small)
-        if ignored := await offload(lambda: ignored_fields(body), inline=small):
+        self._small_body = len(raw) <= _INLINE_BODY_BYTES
+        self.memory.add(await self.offload(lambda: estimate_memory(raw)))
+        body = await self.offload(lambda: parse_body(schema, raw))
+        if ignored := await self.offload(lambda: ignored_fields(body)):
             self.response.headers[IGNORED_FIELDS_HEADER] = ignored
         return body
+
+    async def offload(self, step: Callable[[], T]) -> T:
+        """Run a step whose cost grows with the request body, off the event loop unless the body is small."""
+        return await offload(step, inline=self._small_body)
 
     async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work`, cancelling it on a disconnect or shutdown. The body must have been read already.

@@ -31,14 +31,12 @@ from services.ingress.openai.envelope import (
 from services.ingress.openai.logprobs import chat_logprobs, prompt_logprobs
 from services.ingress.text.control_tokens import MARK
 
-_INLINE_MESSAGES = 256  # Longer conversations are translated off the event loop.
-
 
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message. Return None if the response was streamed."""
     tenant = api.authenticate(exchange)
     body = await exchange.admit(ChatBody)
-    request = await offload(body.to_request, inline=len(body.messages) <= _INLINE_MESSAGES)
+    request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request)
     chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0])
     if body.echo:
