@@ -86,7 +86,8 @@ def _error_body(error: ApiError) -> Json:
     kind = _ERROR_TYPES.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
     # The format has no error codes, so clients look for Anthropic's wording to decide when to compact a conversation.
     prefix = "The prompt is too long. " if error.code == "context_length_exceeded" else ""
-    return {"type": "error", "error": {"type": kind, "message": prefix + error.message}}
+    field = f" (parameter '{error.param}')" if error.param and error.param not in error.message else ""
+    return {"type": "error", "error": {"type": kind, "message": prefix + error.message + field}}
 
 
 _ERRORS = ErrorFormat(_error_body, event_name="error")

@@ -70,6 +70,8 @@ class ChatTemplate:
         self._has_system = "probe-system" in (
             self._probe(self._default, system) or self._probe(self._default, system, [_TOOL])
         )
+        late_system = self._probe(self._default, [*reversed(system), Message("assistant", "probe-answer"), _QUESTION])
+        self._has_late_system = "probe-system" in late_system.partition(_QUESTION.content)[2]
         self._needs_full_tools = self._lists_tools and not self._probe(self._tool_use, [_QUESTION], [Tool("probe")])
         parallel = [_QUESTION, Message("assistant", tool_calls=(_CALL, _CALL)), _RESULT, _RESULT]
         self.splits_calls = self._renders_calls and not self._probe(self._tool_use, parallel, [_TOOL])
@@ -106,7 +108,9 @@ class ChatTemplate:
             messages = fallbacks.inline_tool_calls(messages)
         elif self.splits_calls:
             messages = fallbacks.split_parallel_calls(messages)
-        return messages if self._has_system else fallbacks.inline_system(messages)
+        if not self._has_system:
+            return fallbacks.inline_system(messages)
+        return messages if self._has_late_system else fallbacks.inline_late_system(messages)
 
     def _probe(self, template: JinjaTemplate, messages: Sequence[Message], tools: Sequence[Tool] = ()) -> str:
         """Render without fallbacks, and return an empty string if the template fails."""

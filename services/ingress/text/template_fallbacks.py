@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import groupby, takewhile
 
 from services.ingress.text.template_input import TemplateData
 
@@ -40,6 +40,13 @@ def inline_tool_calls(messages: Sequence[TemplateData]) -> list[TemplateData]:
 def inline_system(messages: Sequence[TemplateData]) -> list[TemplateData]:
     """Write system messages into user turns."""
     return _merge_into_user(messages, "system", "\n\n")
+
+
+def inline_late_system(messages: Sequence[TemplateData]) -> list[TemplateData]:
+    """Join the leading system messages and write later ones into user turns, where they leave the prefix unchanged."""
+    leading = [message["content"] for message in takewhile(lambda message: message["role"] == "system", messages)]
+    system = [messages[0] | {"content": "\n\n".join(leading)}] if leading else []
+    return system + inline_system(messages[len(leading) :])
 
 
 def split_parallel_calls(messages: Sequence[TemplateData]) -> list[TemplateData]:
