@@ -18,6 +18,7 @@ from services.ingress.http.routes import Route, openapi_document
 from services.ingress.inference.context import ApiContext
 from services.ingress.limits import offload
 from services.ingress.openai.routes import ROUTES as OPENAI_ROUTES
+from services.ingress.responses.routes import ROUTES as RESPONSES_ROUTES
 
 _VERSION = version("segue")
 
@@ -38,6 +39,7 @@ def build_app(api: ApiContext) -> Starlette:
 def _routes() -> list[Route[ApiContext]]:
     return [
         *OPENAI_ROUTES,
+        *RESPONSES_ROUTES,
         *ANTHROPIC_ROUTES,
         Route("GET", "/healthz", _healthz),
         Route("GET", "/readyz", _readyz),

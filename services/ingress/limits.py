@@ -67,6 +67,11 @@ class Reservation:
         self._budget = budget
         self._bytes = 0
 
+    @property
+    def is_small(self) -> bool:
+        """Whether the request holds so little, stored history included, that a pass over it may run inline."""
+        return self._bytes <= _SMALL_REQUEST_BYTES
+
     def add(self, size: int, *, uploading: bool = False) -> None:
         """Reserve `size` more bytes. This never waits, because requests that each hold a part would deadlock.
 

@@ -24,6 +24,7 @@ from services.ingress.text.token_cache import TokenCache
 from services.ingress.text.tokenizer import ModelTokenizer
 from services.ingress.tools.compiler import GrammarCompiler
 from services.ingress.upstream.model_directory import ModelDirectory
+from services.ingress.upstream.response_store import ResponseStoreClient
 from services.ingress.upstream.router_client import RouterClient
 from services.ingress.upstream.router_tunnels import RouterTunnels
 
@@ -102,6 +103,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
             max_router_losses=settings.max_router_losses,
             slice_tokens=settings.output_slice_tokens,
         ),
+        response_store=ResponseStoreClient(catalog),
         token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
         grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
@@ -113,6 +115,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     service.metrics.export("router_tunnels", tunnels.counters)
     service.metrics.export("upstream", api.router_client.counters)
     service.metrics.export("models", api.directory.counters)
+    service.metrics.export("response_store", api.response_store.counters)
     service.metrics.export("keys", tenants.key_counters)
     service.metrics.export("rate_limited", tenants.rate_limit_counters)
 

@@ -10,6 +10,7 @@ from services.ingress.tenants import Tenant, Tenants
 from services.ingress.text.token_cache import TokenCache
 from services.ingress.tools.compiler import GrammarCompiler
 from services.ingress.upstream.model_directory import ModelDirectory, ServedModel
+from services.ingress.upstream.response_store import ResponseStoreClient
 from services.ingress.upstream.router_client import RouterClient
 
 
@@ -19,6 +20,7 @@ class ApiContext(HttpContext):
 
     directory: ModelDirectory
     router_client: RouterClient
+    response_store: ResponseStoreClient
     token_cache: TokenCache
     grammars: GrammarCompiler
     tenants: Tenants

@@ -201,11 +201,13 @@ async def fake_router(script: Script) -> AsyncIterator[FakeRouter]:
 
 
 class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
-    """Serve ListModels and count the calls."""
+    """Serve ListModels, counting its calls, and keep responses by owner and id."""
 
     def __init__(self, names: Sequence[str], max_context: int) -> None:
         self.names = list(names)
         self.call_count = 0
+        self.responses: dict[tuple[str, str], bytes] = {}
+        self.store_available = True
         self.address = ""
         self._max_context = max_context
         self._server: grpc.aio.Server | None = None
@@ -218,8 +220,27 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         names = [catalog_pb2.ServedName(name=name, fingerprints=[model.fingerprint]) for name in self.names]
         return catalog_pb2.ListModelsResponse(names=names, models=[model])
 
+    async def PutResponse(self, request: Any, context: Any) -> catalog_pb2.PutResponseResponse:
+        await self._require_store(context)
+        self.responses[request.owner, request.id] = request.body
+        return catalog_pb2.PutResponseResponse(stored=True)
+
+    async def GetResponse(self, request: Any, context: Any) -> catalog_pb2.GetResponseResponse:
+        await self._require_store(context)
+        if (request.owner, request.id) not in self.responses:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "not stored")
+        return catalog_pb2.GetResponseResponse(body=self.responses[request.owner, request.id])
+
+    async def DeleteResponse(self, request: Any, context: Any) -> catalog_pb2.DeleteResponseResponse:
+        await self._require_store(context)
+        return catalog_pb2.DeleteResponseResponse(removed=bool(self.responses.pop((request.owner, request.id), None)))
+
+    async def _require_store(self, context: Any) -> None:
+        if not self.store_available:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
+
     async def start(self, port: int = 0) -> None:
-        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)])
         catalog_pb2_grpc.add_CatalogServicer_to_server(self, self._server)
         self.address = f"127.0.0.1:{self._server.add_insecure_port(f'127.0.0.1:{port}')}"
         await self._server.start()

@@ -1,0 +1,10 @@
+"""OpenAI's Responses API (docs/api/responses.md), as an adapter over `inference`.
+
+This API describes a conversation as a list of *items*: messages, reasoning, tool calls and tool outputs.
+
+- `routes`: the handlers. Start here.
+- `request_fields`, `items` and `tools`: the request's parts and their translation.
+- `history`: assembles the conversation from the request and from stored responses.
+- `output`: turns a generation's events into stream events and the response object.
+- `records`: response ids, and the stored form of a response.
+"""

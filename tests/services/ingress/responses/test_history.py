@@ -1,0 +1,100 @@
+"""Storing, continuing, listing and deleting responses."""
+
+from __future__ import annotations
+
+import pytest
+from openai.types.responses import ResponseItemList
+
+from tests.services.ingress.responses.support import WEATHER, Api, spelt_out, tool_call
+
+FIRST_TURN = ["user:hi", "assistant:hello there"]
+
+
+async def test_a_continuation_starts_with_the_generated_ids(api: Api) -> None:
+    text = tool_call("weather", city="Bethel").replace(": ", ":")
+    api.reply_with(text)
+    first = await api.create(tools=[WEATHER])
+    processed = [*api.routed.tokens, *spelt_out(text)]
+    result = {"type": "function_call_output", "call_id": first["output"][0]["call_id"], "output": "sunny"}
+    fields = {"tools": [WEATHER], "previous_response_id": first["id"], "input": [result]}
+    second = await api.create(**fields)
+    assert api.routed.tokens[: len(processed)] == processed and "sunny" in api.turns[-2]
+    assert (await api.sdk.input_tokens.count(**fields)).input_tokens == second["usage"]["input_tokens"]
+
+
+async def test_instructions_and_tools_are_not_inherited(api: Api) -> None:
+    first = await api.create(instructions="Be brief.", tools=[WEATHER])
+    await api.create(previous_response_id=first["id"], input="more")
+    assert api.turns == [*FIRST_TURN, "user:more", "assistant:"]
+    await api.create(previous_response_id=first["id"], instructions="Be kind.")
+    assert api.turns[:3] == ["system:Be kind.", *FIRST_TURN]
+
+
+async def test_a_child_outlives_its_parent(api: Api) -> None:
+    parent = await api.create()
+    child = await api.create(previous_response_id=parent["id"])
+    await api.sdk.delete(parent["id"])
+    assert (await api.error(404, previous_response_id=parent["id"]))["code"] == "previous_response_not_found"
+    assert (await api.http.get(f"/v1/responses/{child['id']}")).json() == child
+    await api.create(previous_response_id=child["id"])
+    assert api.turns[:4] == 2 * FIRST_TURN
+
+
+async def test_item_references_are_resolved(api: Api) -> None:
+    items: list[object] = []
+    for _ in range(3):
+        items.append({"role": "user", "content": "hi"})
+        response = await api.create(input=items)
+        items.append({"type": "item_reference", "id": response["output"][0]["id"]})
+    assert api.turns[:4] == 2 * FIRST_TURN and response["segue"]["spliced_tokens"]
+    for unknown in ("msg_1", response["output"][0]["id"] + "0"):
+        assert (await api.error(404, input=[{"id": unknown}]))["param"] == "input"
+
+
+async def test_input_items_are_listed_in_pages(api: Api) -> None:
+    first = await api.create(instructions="not an item")
+    items = [{"id": "same", "role": "user", "content": text} for text in "abc"]
+    second = await api.create(previous_response_id=first["id"], input=items)
+    listed = [item.content[0].text async for item in api.sdk.input_items.list(second["id"], limit=2, order="asc")]
+    assert listed == ["hi", "hello there", "a", "b", "c"]
+    url = f"/v1/responses/{second['id']}/input_items"
+    page = ResponseItemList.model_validate((await api.http.get(url)).json())
+    assert [item.content[0].text for item in page.data] == listed[::-1] and not page.has_more
+    for name, value in (("limit", "101"), ("limit", "²"), ("order", "up"), ("after", "msg_1")):
+        assert (await api.http.get(url, params={name: value})).json()["error"]["param"] == name
+
+
+async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(api: Api) -> None:
+    items = [{"role": "developer", "content": "rules"}]
+    for letter in "abcd":
+        items += [{"role": "user", "content": letter * 1_500}, {"role": "assistant", "content": "ok"}]
+    assert (await api.error(400, input=items[:-1]))["code"] == "context_length_exceeded"
+    response = await api.create(input=items[:-1], truncation="auto")
+    assert [turn[:6] for turn in api.turns] == ["system", "user:c", "assist", "user:d", "assist"]
+    assert (await api.create(previous_response_id=response["id"]))["segue"]["spliced_tokens"] > 3_000
+    await api.error(400, input="a" * 5_000, truncation="auto")
+
+
+@pytest.mark.parametrize("response_id", ["resp_" + "0" * 32, "resp_x", "é"])
+async def test_an_unknown_id_is_not_found(api: Api, response_id: str) -> None:
+    for method, suffix in (("GET", ""), ("DELETE", ""), ("GET", "/input_items")):
+        assert (await api.http.request(method, f"/v1/responses/{response_id}{suffix}")).status_code == 404
+    await api.error(404, previous_response_id=response_id)
+
+
+async def test_an_outage_fails_only_requests_that_need_the_store(api: Api) -> None:
+    stored = await api.create()
+    api.harness.catalog.store_available = False
+    for response in (await api.create(), (await api.stream())[-1]["response"]):
+        assert (response["status"], response["store"]) == ("completed", False)
+        assert "unavailable" in response["segue"]["not_stored"]
+    assert "not_stored" not in (await api.create(store=False))["segue"]
+    await api.error(503, previous_response_id=stored["id"])
+    assert (await api.http.delete(f"/v1/responses/{stored['id']}")).status_code == 503
+
+
+async def test_a_conversation_that_outgrows_the_store_is_still_answered(api: Api) -> None:
+    items = [{"role": "user", "content": "hi", "id": "x" * (5 << 20)}]
+    first = await api.create(input=items)
+    second = await api.create(previous_response_id=first["id"], metadata={"padding": "x" * (4 << 20)})
+    assert not second["store"] and "too large" in second["segue"]["not_stored"]

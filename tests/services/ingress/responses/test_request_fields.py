@@ -1,0 +1,93 @@
+"""The rule for fields, applied to the requests of the Responses API."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from openai.types.responses.input_token_count_params import InputTokenCountParams
+from openai.types.responses.response_create_params import ResponseCreateParamsStreaming
+
+from tests.services.ingress.responses.support import WEATHER, Api
+
+
+async def test_every_field_of_the_sdk_is_known_and_may_be_null(api: Api) -> None:
+    names = {*ResponseCreateParamsStreaming.__annotations__, *InputTokenCountParams.__annotations__}
+    await api.create(**dict.fromkeys(names - {"input"}))
+
+
+async def test_a_coding_agents_request_is_accepted(api: Api) -> None:
+    def message(role: str, text: str) -> object:
+        return {"type": "message", "role": role, "content": [{"type": "input_text", "text": text}]}
+
+    reasoning = {"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": "hmm"}]}
+    await api.create(
+        instructions="A",
+        input=[
+            *(message("developer", "B"), message("user", "C"), message("user", "D")),
+            reasoning | {"encrypted_content": None},
+            {"role": "assistant", "phase": "commentary", "content": [{"type": "refusal", "refusal": "E"}]},
+            message("user", "F"),
+        ],
+        reasoning={"effort": "low", "summary": "auto"},
+        include=["reasoning.encrypted_content"],
+        prompt_cache_key="session",
+        parallel_tool_calls=False,
+        store=False,
+        top_k=5,
+    )
+    assert api.turns == ["system:A\n\nB", "user:C\n\nD", "assistant:<think>hmm</think>E", "user:F", "assistant:"]
+    assert api.routed.sampling.top_k == 5
+
+
+async def test_unknown_fields_are_named(api: Api) -> None:
+    response = await api.post(colour=1, input=[{"role": "user", "content": "hi", "mood": 2}])
+    assert response.status_code == 200 and response.headers["x-segue-ignored-fields"] == "colour, input[].mood"
+
+
+@pytest.mark.parametrize("value", ["NaN", "1e999", "[" * 198 + "]" * 198], ids=["nan", "infinite", "deep"])
+async def test_odd_metadata_is_repeated_as_valid_json(api: Api, value: str) -> None:
+    created = await api.http.post("/v1/responses", content=f'{{"input": "hi", "metadata": {{"a": {value}}}}}')
+    stored = await api.http.get(f"/v1/responses/{created.json()['id']}")
+    assert stored.json(parse_constant=pytest.fail) == created.json(parse_constant=pytest.fail)
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"background": True}, "background"),
+        ({"conversation": "conv_1"}, "conversation"),
+        ({"prompt": {"id": "p"}}, "prompt"),
+        ({"cache_salt": "s"}, "cache_salt"),
+        ({"n": 2}, "n"),
+        ({"tools": [WEATHER, {"type": "web_search"}]}, "tools[1].type"),
+        ({"tool_choice": {"type": "file_search"}}, "tool_choice.type"),
+        ({"input": [{"type": "computer_call"}]}, "input[0].type"),
+        ({"input": [{"role": "user", "content": [{"type": "input_image"}]}]}, "input[0].content[0].type"),
+        ({"input": [{"type": "function_call_output", "output": [{"type": "input_file"}]}]}, "input[0].output[0].type"),
+    ],
+)
+async def test_a_missing_feature_is_refused_by_name(api: Api, fields: dict[str, Any], param: str) -> None:
+    error = await api.error(400, **fields)
+    assert (error["param"], error["code"]) == (param, "unsupported_parameter")
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"input": []}, "input"),
+        ({"input": [7]}, "input[0]"),
+        ({"input": [{"type": []}]}, "input[0]"),
+        ({"input": [{"role": "user"}]}, "input[0].content"),
+        ({"input": [{"role": "user", "content": [{"type": "input_text"}]}]}, "input[0].content[0].text"),
+        ({"input": [{"id": "a"}, {"id": "a"}]}, "input"),
+        ({"max_output_tokens": 0}, "max_output_tokens"),
+        ({"max_output_tokens": 5_000, "stream": True}, "max_output_tokens"),
+        ({"text": {"format": {"type": "json_schema"}}}, "text.format.schema"),
+        ({"text": {"format": {"type": "json_object"}}, "guided_regex": "a"}, "text.format"),
+        ({"tools": [{"type": "function"}]}, "tools[0].name"),
+        ({"tools": [WEATHER], "tool_choice": {"type": "function", "name": "other"}}, "tool_choice"),
+    ],
+)
+async def test_an_invalid_value_is_named(api: Api, fields: dict[str, Any], param: str) -> None:
+    assert (await api.error(400, **fields))["param"] == param
