@@ -29,6 +29,7 @@ from services.ingress.text.tokenizer import ModelTokenizer
 # Larger conversations are rendered off the event loop.
 _INLINE_MESSAGES = 128
 _INLINE_CHARACTERS = 1 << 14
+_MAX_KEY_CHARACTERS = 1 << 21  # A longer text is its own key, since rendering it twice would take too much memory.
 _NEXT_MESSAGE = "SEGUE_NEXT_MESSAGE"
 
 
@@ -130,6 +131,8 @@ def _render(tokenizer: ModelTokenizer, conversation: Conversation) -> tuple[str,
     if tokenizer.template is None:
         raise NoChatTemplateError(f"model {tokenizer.name} has no chat template: use /v1/completions, or configure one")
     text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
+    if len(text) > _MAX_KEY_CHARACTERS:
+        return text, text
     canonical = _canonical(conversation)
     unchanged = canonical.messages == list(conversation.messages)
     return text, text if unchanged else tokenizer.template.render(canonical)

@@ -85,6 +85,9 @@ class ChatTemplate:
             TemplateRenderError: If the template rejects the conversation.
             ApiError: 400 if the conversation is too large or its template variables are not allowed.
         """
+        return self._control_tokens.prune(self._render_escaped(conversation))
+
+    def _render_escaped(self, conversation: Conversation) -> str:
         convert = TemplateInput(self._control_tokens, short_ids=self.call_format.startswith("mistral"))
         messages = [convert.message(message) for message in conversation.messages]
         tools = [convert.tool(_complete(tool) if self._needs_full_tools else tool) for tool in conversation.tools]
@@ -99,7 +102,7 @@ class ChatTemplate:
             add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
             variables={name: convert.value(value) for name, value in conversation.template_kwargs.items()},
         )
-        return self._control_tokens.prune(_cut_at_tag(text) if conversation.continue_final_message else text)
+        return _cut_at_tag(text) if conversation.continue_final_message else text
 
     def _apply_fallbacks(self, messages: list[TemplateData], tools: list[TemplateData]) -> list[TemplateData]:
         if tools and not self._lists_tools:

@@ -59,6 +59,7 @@ class ControlTokens:
         self.ids: dict[str, int] = {t.content: i for i, t in added.items() if _is_control(t, template_source)}
         self.pattern = re.compile(trie_pattern(self.ids) if self.ids else "(?!)")
         self._id_set = frozenset(self.ids.values())
+        self._max_length = max(map(len, self.ids), default=0)
         self._openers = sorted({text[0] if text[0] in "<[" else text for text in self.ids})
         # A template may search messages for a tag that is ordinary text to this tokenizer.
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
@@ -90,14 +91,14 @@ class ControlTokens:
 
     def prune(self, text: str) -> str:
         """Remove the marks that do not interrupt a control token."""
-        parts = text.split(MARK)
-        plain, position = "".join(parts), 0
-        for index, part in enumerate(parts[:-1]):
-            position += len(part)
-            match = self.pattern.match(plain, position - 1) or self.pattern.match(plain, position - 2)
-            if match and match.start() < position < match.end():
-                parts[index] += MARK
-        return "".join(parts)
+
+        def keep_if_needed(mark: re.Match[str]) -> str:
+            before = text[max(0, mark.start() - 2) : mark.start()].replace(MARK, "")
+            window = before + text[mark.end() : mark.end() + 2 * self._max_length].replace(MARK, "")
+            matches = (self.pattern.match(window, start) for start in range(len(before)))
+            return MARK if any(match and match.end() > len(before) for match in matches) else ""
+
+        return re.sub(MARK, keep_if_needed, text)
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of `text`, in which marked control tokens count as ordinary characters."""

@@ -17,7 +17,7 @@ from services.ingress.text.messages import Message, Tool, ToolCall
 TemplateData = dict[str, Any]
 """A message, tool or tool call in the layout of transformers' `apply_chat_template`."""
 
-_MAX_ITEMS = 1 << 19
+_MAX_ITEMS = 1 << 18
 _MISTRAL_ID = re.compile(r"[A-Za-z0-9]{9}")
 
 
