@@ -95,9 +95,7 @@ class OfferChains:
     def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
         match = self._match
-        windows = [group.window or cached_tokens for group in match.variant.model.groups]
-        start = max(resident_tokens, cached_tokens - max(windows))
-        chunks = match.stored[_chunks_up_to(match, start) : _chunks_up_to(match, cached_tokens)]
+        chunks = match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]
         return tuple([self._entry(stored, worker) for stored in chunks])
 
     def _entry(self, stored: StoredChunk, worker: str) -> ChunkEntry:

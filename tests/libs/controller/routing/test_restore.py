@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from libs.controller.catalog_facts import Replica, ReplicaState
 from libs.controller.protocol import RankedCandidate, Tier, TierCost
 from tests.libs.controller.routing.support import (
@@ -74,3 +76,10 @@ def test_a_group_missing_from_ram_is_read_from_a_farther_tier() -> None:
     assert candidates["holder", Tier.OBJECT].candidate.load_ms > 50
     chain = candidates["other", Tier.OBJECT].chain
     assert {replica.group for entry in chain for replica in entry.replicas} == {WINDOW.name}
+
+
+def test_an_offer_leaves_no_gap_when_every_group_has_a_window() -> None:
+    """A worker declines an offer whose chain starts beyond its cached prefix."""
+    variant = replace(stored_variant(REQUEST), model=replace(MODEL, groups=(WINDOW,)))
+    plan = Case(REQUEST, variant, [heartbeat("w")]).plan()
+    assert [entry.chunk.start for entry in plan.ranked[0].chain] == [0, 256, 512, 768]
