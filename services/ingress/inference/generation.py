@@ -180,7 +180,8 @@ class Generation:
         logprobs: Sequence[Logprob] = ()
         if batch.prompt_logprobs:
             logprobs = await offload(partial(decode_logprobs, token_bytes, ids[1:], batch.prompt_logprobs))
-        choice.started = Started(len(ids), min(batch.usage.cached_tokens, len(ids)), logprobs)
+        cached_tokens = min(batch.usage.cached_tokens, len(ids)) if batch.usage else 0
+        choice.started = Started(len(ids), cached_tokens, logprobs)
         await self._emit(choice, [choice.started])
 
     async def _finish(self, choice: _Choice, result: GenerationResult) -> Finished:

@@ -27,19 +27,6 @@ async def harness(folder: Path) -> AsyncIterator[Harness]:
         assert shared.router.calls == [], "a refused request reached the router"
 
 
-UNSUPPORTED_CHAT_FIELDS = {
-    "audio": {}, "echo": True, "function_call": "auto", "functions": [], "frobnicate": 1, "guided_json": {},
-    "logit_bias": {}, "logprobs": True, "metadata": {}, "min_p": 0.1, "modalities": ["text"], "prediction": {},
-    "parallel_tool_calls": True, "prompt": "x", "prompt_cache_key": "x", "reasoning_effort": "low", "top_k": 5,
-    "repetition_penalty": 1.1, "response_format": {}, "safety_identifier": "x", "service_tier": "auto", "store": True,
-    "tool_choice": "none", "tools": [], "top_logprobs": 2, "verbosity": "low", "web_search_options": {},
-}  # fmt: skip
-UNSUPPORTED_COMPLETION_FIELDS = {
-    "best_of": 2, "echo": False, "logit_bias": {}, "logprobs": 1, "max_completion_tokens": 3, "messages": MESSAGES,
-    "suffix": "x", "top_k": 5,
-}  # fmt: skip
-
-
 def error_of(response: Any, status: int = 400) -> dict[str, Any]:
     """Check the status and format of an error response and return its `error` object."""
     assert response.status_code == status, response.text
@@ -51,28 +38,16 @@ def error_of(response: Any, status: int = 400) -> dict[str, Any]:
     return error
 
 
-@pytest.mark.parametrize("name", UNSUPPORTED_CHAT_FIELDS)
-async def test_unsupported_chat_field_is_named(harness: Harness, name: str) -> None:
-    for value in (UNSUPPORTED_CHAT_FIELDS[name], None):
-        error = error_of(await harness.http.post("/v1/chat/completions", json=CHAT | {name: value}))
-        assert (error["param"], error["code"]) == (name, "unsupported_parameter")
-        assert f"'{name}'" in error["message"]
-
-
-@pytest.mark.parametrize("name", UNSUPPORTED_COMPLETION_FIELDS)
-async def test_unsupported_completion_field_is_named(harness: Harness, name: str) -> None:
-    error = error_of(
-        await harness.http.post("/v1/completions", json=COMPLETION | {name: UNSUPPORTED_COMPLETION_FIELDS[name]})
-    )
-    assert (error["param"], error["code"]) == (name, "unsupported_parameter")
-
-
 BAD_VALUES: list[tuple[str, Any]] = [
     ("max_tokens", -1), ("max_tokens", 0), ("max_tokens", 1.5), ("max_tokens", "3"), ("max_tokens", True),
     ("temperature", -0.1), ("temperature", 2.1), ("temperature", "1"), ("top_p", 1.1), ("top_p", -1),
     ("frequency_penalty", 3), ("presence_penalty", -3), ("seed", 1.5), ("seed", 2**64), ("seed", "x"),
-    ("stop", ""), ("stop", ["a", ""]), ("stop", ["a"] * 5), ("stop", 3), ("n", 2), ("n", 0), ("stream", "yes"),
-    ("stream_options", {"include_usage": True}), ("model", ""), ("model", 3), ("model", None), ("user", 3),
+    ("stop", ""), ("stop", ["a", ""]), ("stop", ["a"] * 33), ("stop", 3), ("n", 129), ("n", 0), ("stream", "yes"),
+    ("stream_options", {"include_usage": True}), ("model", ""), ("model", 3), ("top_k", -2), ("min_p", 2),
+    ("repetition_penalty", 0), ("repetition_penalty", 1e300), ("min_tokens", 2**40), ("stop_token_ids", [600]),
+    ("logit_bias", {"600": 1}), ("logit_bias", {"x": 1}), ("logit_bias", dict.fromkeys(range(1_025), 1)),
+    ("logprobs", 21), ("prompt_logprobs", -1), ("guided_json", "{"), ("guided_choice", []),
+    ("response_format", {"type": "json_schema"}), ("structured_outputs", {"regex": "a", "json_object": True}),
 ]  # fmt: skip
 
 
@@ -80,7 +55,7 @@ BAD_VALUES: list[tuple[str, Any]] = [
 async def test_invalid_value_is_named(harness: Harness, name: str, value: Any) -> None:
     for path, body in (("/v1/chat/completions", CHAT), ("/v1/completions", COMPLETION)):
         error = error_of(await harness.http.post(path, json=body | {name: value}))
-        assert error["param"].split("[")[0] == name
+        assert error["param"].split("[")[0].split(".")[0] == name
         assert error["type"] == "invalid_request_error"
 
 
@@ -93,10 +68,10 @@ async def test_invalid_value_is_named(harness: Harness, name: str, value: Any) -
         ([{"role": "user"}], "messages[0].content"),
         ([{"role": "user", "content": None}], "messages[0].content"),
         ([{"role": "user", "content": []}], "messages[0].content"),
-        ([{"role": "tool", "content": "x"}], "messages[0].role"),
-        ([{"role": "user", "content": "x", "name": "bob"}], "messages[0].name"),
-        ([*MESSAGES, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls"),
-        ([{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}], "messages[0].content[0].image_url"),
+        ([{"role": "robot", "content": "x"}], "messages[0].role"),
+        ([{"role": "user", "content": "x", "name": 3}], "messages[0].name"),
+        ([*MESSAGES, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].id"),
+        ([{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}], "messages[0].content[0].type"),
         ([*MESSAGES, *MESSAGES], "messages"),  # the template wants turns to alternate
     ],
 )
@@ -106,7 +81,7 @@ async def test_invalid_message_is_reported_with_its_path(harness: Harness, messa
     )
 
 
-@pytest.mark.parametrize("prompt", [None, [], [[]], {}, [1, "a"], [-1], [2**40], [600], ["a"] * 17, [[1], ["a"]]])
+@pytest.mark.parametrize("prompt", [None, [], [[]], {}, [1, "a"], [-1], [2**40], [600], ["a"] * 129, [[1], ["a"]]])
 async def test_bad_prompts(harness: Harness, prompt: Any) -> None:
     error = error_of(await harness.http.post("/v1/completions", json=COMPLETION | {"prompt": prompt}))
     assert error["param"].split("[")[0] == "prompt"
@@ -123,11 +98,36 @@ async def test_malformed_json(harness: Harness, raw: bytes) -> None:
 
 async def test_missing_fields(harness: Harness) -> None:
     assert error_of(await harness.http.post("/v1/chat/completions", json={"model": "m"}))["param"] == "messages"
-    assert error_of(await harness.http.post("/v1/chat/completions", json={"messages": MESSAGES}))["param"] == "model"
     assert error_of(await harness.http.post("/v1/completions", json={"model": "m"}))["param"] == "prompt"
     assert error_of(await harness.http.post("/tokenize", json={"model": "m"}))["param"] == "prompt"
-    both = CHAT | {"max_tokens": 3, "max_completion_tokens": 3}
-    assert error_of(await harness.http.post("/v1/chat/completions", json=both))["param"] == "max_tokens"
+
+
+@pytest.mark.parametrize(
+    ("body", "param"),
+    [
+        (CHAT | {"top_logprobs": 2}, "top_logprobs"),
+        (CHAT | {"min_tokens": 5, "max_tokens": 4}, "min_tokens"),
+        (CHAT | {"continue_final_message": True, "add_generation_prompt": True}, "continue_final_message"),
+        (CHAT | {"functions": [{"name": "f"}], "tools": [{"function": {"name": "f"}}]}, "functions"),
+        (CHAT | {"guided_regex": "a", "response_format": {"type": "json_object"}}, "guided_regex"),
+        (CHAT | {"tool_choice": {"type": "function"}}, "tool_choice.function"),
+        (COMPLETION | {"best_of": 2, "n": 3}, "best_of"),
+        (COMPLETION | {"best_of": 2, "stream": True}, "best_of"),
+        (COMPLETION | {"prompt_logprobs": 1, "stream": True}, "prompt_logprobs"),
+        (COMPLETION | {"prompt": ["a", "b"], "n": 65}, "n"),
+    ],
+)
+async def test_conflicting_fields(harness: Harness, body: dict[str, Any], param: str) -> None:
+    path = "/v1/completions" if "prompt" in body else "/v1/chat/completions"
+    assert error_of(await harness.http.post(path, json=body))["param"] == param
+
+
+@pytest.mark.parametrize("fields", [{"prompt_logprobs": 20, "n": 8}, {"echo": True, "logprobs": 0, "n": 128}])
+async def test_a_response_too_large_for_memory_is_refused_before_it_runs(
+    harness: Harness, fields: dict[str, Any]
+) -> None:
+    error_of(await harness.http.post("/v1/completions", json={"prompt": [50] * 4_000, **fields}), 413)
+    await harness.wait_idle()
 
 
 async def test_unknown_model_and_paths(harness: Harness) -> None:

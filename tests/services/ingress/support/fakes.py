@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_grpc
-from libs.contracts.segue.v1.common_pb2 import FinishReason, Tier, TierTokens, Timings, Usage
+from libs.contracts.segue.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, Usage
 from libs.contracts.segue.v1.router_pb2 import (
     AttachMessage,
     AttemptReport,
@@ -62,6 +62,7 @@ class RouterCall:
     def tokens(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
         delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT)
+        self._add_logprobs(delivery)
         if index == self.submit.delivered:
             report = AttemptReport(
                 attempt=2, worker="w2", epoch=7, resumed_at=index, tier=Tier.TIER_OBJECT, usage=usage,
@@ -69,6 +70,22 @@ class RouterCall:
             )  # fmt: skip
             delivery.started.append(report)
         self.send(tokens=delivery)
+
+    def _add_logprobs(self, delivery: TokensDelivery) -> None:
+        """If requested, give token `t` the log probability -t / 8, and make 70, 71, ... the most likely tokens."""
+
+        def top(width: int, rows: int = 1) -> dict[str, Any]:
+            ranks = list(range(width - 1)) * rows
+            return {"top_ids": [70 + rank for rank in ranks], "top_logprobs": [-1 - rank for rank in ranks]}
+
+        sampling = self.submit.request.sampling
+        for token in delivery.tokens if sampling.logprobs else ():
+            delivery.logprobs.add(logprob=-token / 8, **top(sampling.logprobs))
+        if sampling.prompt_logprobs and delivery.index == 0:
+            values = [-token / 8 for token in self.prompt[1:]]
+            delivery.prompt_logprobs.CopyFrom(
+                PromptLogprobs(logprobs=values, **top(sampling.prompt_logprobs, len(values)))
+            )
 
     def complete(self, reason: FinishReason, generated: int) -> None:
         self.send(completed=CompletedDelivery(finish_reason=reason, usage=self.usage(generated)))

@@ -38,7 +38,11 @@ PINNED = [
     ("mistral", {"sliding_window": None}, "c8016640f6e88b15"),
     ("mistral", {"sliding_window": 128}, "96e210a1fb9e9a14"),
     ("olmo2", {}, "e8a07f8202b4069c"),
-    ("phi3", {"rope_scaling": LONGROPE, "partial_rotary_factor": 0.5, "max_position_embeddings": 8192}, "277fe60c331822b5"),
+    (
+        "phi3",
+        {"rope_scaling": LONGROPE, "partial_rotary_factor": 0.5, "max_position_embeddings": 8192},
+        "277fe60c331822b5",
+    ),
     ("qwen2", WINDOW, "4039f1ced0a85b81"),
     ("qwen3_moe", {}, "966365dfbe486d38"),
     ("smollm3", {}, "281b68871e59597a"),

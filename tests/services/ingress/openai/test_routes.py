@@ -330,7 +330,7 @@ async def test_official_openai_client_works(folder: Path) -> None:
             await client.chat.completions.create(model="nope", messages=messages)
         assert missing.value.code == "model_not_found"
         with pytest.raises(openai.BadRequestError) as refused:
-            await client.chat.completions.create(model="m", messages=messages, logprobs=True)
-        assert refused.value.param == "logprobs"
+            await client.chat.completions.create(model="m", messages=messages, modalities=["audio"])
+        assert refused.value.param == "modalities"
         await client.close()
         await harness.wait_idle()

@@ -1,0 +1,45 @@
+"""The ingress describes itself, and lets web pages call it only if the operator allows that."""
+
+from __future__ import annotations
+
+import re
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.harness import eventually, running
+
+ORIGIN = "https://app.example"
+
+
+async def test_health_version_and_openapi(folder: Path) -> None:
+    async with running(folder, generates([50])) as harness:
+        await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+        assert (await harness.http.get("/health")).status_code == 200
+        assert (await harness.http.get("/version")).json() == {"version": version("segue")}
+        response = await harness.http.get("/openapi.json")
+        paths, schemas = response.json()["paths"], response.json()["components"]["schemas"]
+        assert {"/v1/chat/completions", "/v1/responses", "/v1/messages", "/v1/models/{name}"} <= paths.keys()
+        assert set(re.findall(r'"#/components/schemas/([^"]+)"', response.text)) == schemas.keys()
+        assert schemas["ChatBody"]["required"] == ["messages"]
+
+
+@pytest.mark.parametrize("origins", [(), (ORIGIN,), ("https://other.example",)])
+async def test_cors_follows_the_setting(folder: Path, origins: tuple[str, ...]) -> None:
+    async with running(folder, generates([50]), cors_origins=origins) as harness:
+        harness.http.headers["origin"] = ORIGIN
+        asked = {"access-control-request-method": "POST", "access-control-request-headers": "authorization"}
+        preflight = await harness.http.options("/v1/chat/completions", headers=asked)
+        assert preflight.is_success == (ORIGIN in origins)
+        for response in (preflight, await harness.chat(stream=True), await harness.chat(n=0)):
+            assert response.headers.get("access-control-allow-origin") == (ORIGIN if ORIGIN in origins else None)
+
+
+async def test_model_is_required_if_several_are_served(folder: Path) -> None:
+    async with running(folder, generates([50]), models=(f"m={folder}", f"other={folder}")) as harness:
+        assert (await harness.chat(model=None)).json()["model"] == "m"
+        harness.catalog.names = ["m", "other"]
+        await eventually(lambda: len(harness.ingress.api.directory.list_models()) == 2, "both models listed")
+        assert (await harness.chat(model=None)).json()["error"]["param"] == "model"
