@@ -2,9 +2,12 @@
 
 The ingress turns text into token ids, submits them to a router and streams the generated tokens back as text.
 
-- `openai` defines the routes, request fields and response objects. It uses the three packages below.
+- `app` routes each URL to an API adapter: `openai`, `responses` or `anthropic`. Adapters only translate.
+- `inference` runs the requests of all adapters. It uses the packages below.
 - `http` serves connections, reads request bodies and writes responses.
+- `tenants` checks API keys and rate limits.
 - `text` applies chat templates, tokenizes and detokenizes.
+- `tools` builds grammars and parses tool calls and reasoning.
 - `upstream` holds the clients of the routers and the catalog.
 
 `server` starts and stops all of these. The other top-level modules are shared by the packages.

@@ -60,7 +60,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     tenant = api.authenticate(exchange)
     body = await exchange.admit(TokenizeBody)
     model = await api.find_model(body.model)
-    request = await offload(body.to_request, inline=not body.messages)
+    request = await exchange.offload(body.to_request)
     (prompt,) = await exchange.run_while_connected(tokenize_input(api, exchange.memory, tenant, model, request))
     token_strs = None
     if body.return_token_strs:

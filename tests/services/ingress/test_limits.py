@@ -20,7 +20,8 @@ from services.ingress.errors import ApiError
 from services.ingress.http import server as http_server
 from services.ingress.http.json_limits import MAX_NODES, estimate_memory
 from services.ingress.limits import MemoryBudget, PromptMeter, Reservation
-from services.ingress.openai.request_fields import ChatBody, CompletionBody
+from services.ingress.openai.chat_fields import ChatBody
+from services.ingress.openai.completions import CompletionBody
 from services.ingress.text import token_cache
 from services.ingress.text import tokenizer as tokenizer_module
 from services.ingress.text.model_files import ModelFiles
