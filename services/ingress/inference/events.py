@@ -1,7 +1,7 @@
 """The output of a generation, independent of the API that reports it.
 
 Each choice produces `Started`, then any of the other events, then `Finished`. The events of different choices
-interleave. `Finished` holds the sum of the events before it, so streamed and complete responses cannot differ.
+interleave. `Finished` holds the sum of the events before it, and is all that a non-streamed response needs.
 """
 
 from __future__ import annotations

@@ -55,8 +55,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
-        shared = build_router_request(request, prompt.ids, model, tenant, api.settings)
-        shared.sampling.grammar = grammar
+        shared = build_router_request(request, prompt.ids, grammar, model, tenant, api.settings)
         exchange.memory.add(request.n * _choice_bytes(request, shared))
         prefill = SharedPrompt()
         for choice_index in range(request.n):

@@ -20,7 +20,12 @@ _MAX_INT32 = 2**31 - 1
 
 
 def build_router_request(
-    request: InferenceRequest, prompt_ids: Sequence[int], model: ServedModel, tenant: Tenant, settings: IngressSettings
+    request: InferenceRequest,
+    prompt_ids: Sequence[int],
+    grammar: str,
+    model: ServedModel,
+    tenant: Tenant,
+    settings: IngressSettings,
 ) -> GenerationRequest:
     """Build what all choices of one prompt share, which is everything but `request_id` and `choice_index`.
 
@@ -38,14 +43,14 @@ def build_router_request(
         tokens=prompt_ids,
         output_start=len(prompt_ids),
         max_new_tokens=_max_new_tokens(request, len(prompt_ids), model),
-        sampling=_sampling(request, model),
-        stop_token_ids=_stop_token_ids(request, model),
+        sampling=_sampling(request, grammar, model),
+        stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=int(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
     )
 
 
-def _sampling(request: InferenceRequest, model: ServedModel) -> Sampling:
+def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:
     def value(name: str, neutral: float) -> float:
         requested: float | None = getattr(request, name)
         return model.tokenizer.sampling_defaults.get(name, neutral) if requested is None else requested
@@ -62,16 +67,16 @@ def _sampling(request: InferenceRequest, model: ServedModel) -> Sampling:
         logit_bias=request.logit_bias,
         logprobs=0 if request.logprobs is None else request.logprobs + 1,
         prompt_logprobs=0 if request.prompt_logprobs is None else request.prompt_logprobs + 1,
+        grammar=grammar,
         min_tokens=request.min_tokens,
         # The seed is chosen here so that a stream resumed on another worker samples the same tokens.
         seed=secrets.randbits(64) if request.seed is None else request.seed & 0xFFFF_FFFF_FFFF_FFFF,
     )
 
 
-def _stop_token_ids(request: InferenceRequest, model: ServedModel) -> list[int]:
+def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel) -> list[int]:
     # Once a grammar is complete, a stop token is all that may follow.
-    constrained = request.constraint is not None or request.tool_choice not in ("auto", "none")
-    if request.ignore_eos and not constrained:
+    if request.ignore_eos and not grammar:
         return sorted(request.stop_token_ids)
     eos = model.tokenizer.chat_stop_ids if isinstance(request.input, Conversation) else model.tokenizer.stop_ids
     return sorted({*eos, *request.stop_token_ids})

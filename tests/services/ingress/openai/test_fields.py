@@ -114,7 +114,7 @@ CHAT = {
         **within("messages.function_call", "name arguments", messages=assistant(function_call=CALL)),
         **within("messages.tool_calls", "id function.name function.arguments", messages=[USER, CALLED]),
         **within("tools.function", "name description parameters", tools=TOOLS[:1]),
-        **within("tools.function", "strict", tools=TOOLS[:1]),
+        **within("tools.function", "strict", tools=TOOLS[:1], tool_choice="required"),
         **within("functions", "name description parameters", functions=[FUNCTION]),
         **within("", "function_call function_call.name", functions=[FUNCTION], function_call={"name": "f"}),
         **within("", "tool_choice tool_choice.function.name", tools=TOOLS, tool_choice=TOOLS[1]),

@@ -53,6 +53,7 @@ async def complete(harness: Harness, **fields: Any) -> Any:
         ({"stop_token_ids": OUTPUT[1:2], "include_stop_str_in_output": True}, "x,", OUTPUT[1]),
         ({"ignore_eos": True}, "x,é,yz", None),
         ({"ignore_eos": True, "skip_special_tokens": False}, "x,é,y<eos>z", None),
+        ({"ignore_eos": True, "guided_regex": ".*"}, "x,é,y", None),
         ({"echo": True, "stop": "i"}, "hix,é,y", None),
         ({"echo": True, "max_tokens": 0, "prompt": encode("<bos>é")}, "<bos>é", None),
     ],
