@@ -57,7 +57,7 @@ async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Pat
         lines = (line async for line in stream.aiter_lines() if line)
         await anext(lines)
         attacks = [*ATTACKS.values(), ATTACKS["wide words"]]
-        assert len(attacks) == 20
+        assert len(attacks) == 22
         sent = [asyncio.create_task(post(ingress.port, attack.path, attack.body())) for attack in attacks]
         for index, done in enumerate(asyncio.as_completed(sent), 1):
             await done
