@@ -11,7 +11,7 @@ import copy
 import json
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import httpx
@@ -20,6 +20,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from tests.e2e.support import TIMEOUT_S, print_log
 from tests.support.deployment import Deployment, deploy
+
+pytestmark = pytest.mark.slow
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 FUNCTION = {"name": "f", "parameters": {"type": "object", "properties": {"a": {"type": "integer"}}}}
@@ -32,6 +34,13 @@ VALID_BODIES: dict[str, dict[str, Any]] = {
 """For each route that generates, the values that replace refused fields. Other refused fields are removed."""
 TOKEN_LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 MAX_REPAIRS = 12
+EXTREMES: dict[str, list[Any]] = {
+    "integer": [0, -(2**63) - 1, 2**31, 2**32, 10**400],
+    "number": [5e-324, 1e-44, 1e-38, 1e39, 10**400],
+    "array": [[], [2**32 - 1], ["\0"]],
+    "object": [{"7": 10**400}, {"const": float("nan")}, {"4294967296": 1}, {"self": 1, "messages": 1, "tools": 1}],
+}
+"""Values by JSON type that overflow or vanish in a proto field, or collide with a template's own variables."""
 SERVER_ERROR_EVENT = re.compile(r'"(type|code)":"(server_error|api_error|internal_error|service_unavailable_error)"')
 
 
@@ -39,27 +48,28 @@ class Fuzzer:
     """Send cases and collect all server errors, so that one long run shows every kind.
 
     Attributes:
+        document: The served OpenAPI document.
         cases: The number of generated cases by path. Repaired copies are not counted.
         served: The number of those that got status 200, possibly after repairs.
         failures: Each failed request with its response.
     """
 
     def __init__(self, http: httpx.Client, model: str) -> None:
+        self.document = http.get("/openapi.json").json()
         self.cases: Counter[str] = Counter()
         self.served: Counter[str] = Counter()
         self.failures: list[str] = []
         self._http = http
         self._model = model
-        self._response_id = ""
+        self._stored_ids: list[str] = []
 
     def run(self, total: int) -> None:
         """Run at least `total` cases, most of them valid by the schema and on the routes that generate."""
         import schemathesis  # This takes seconds, so it is not done during collection.
 
         config = schemathesis.Config.from_dict({"generation": {"with-security-parameters": False}})
-        document = self._http.get("/openapi.json").json()
-        whole = schemathesis.openapi.from_dict(document, config=config)
-        focused = schemathesis.openapi.from_dict(without_inert_fields(document), config=config)
+        whole = schemathesis.openapi.from_dict(self.document, config=config)
+        focused = schemathesis.openapi.from_dict(without_inert_fields(self.document), config=config)
         for result in whole.get_all_operations():
             operation = result.ok()
             path, method = operation.path, operation.method
@@ -84,11 +94,15 @@ class Fuzzer:
     def _send_with_repairs(self, case: Any) -> httpx.Response:
         body, valid = case.body if case.operation.body else b"", VALID_BODIES.get(case.path, {})
         if not isinstance(body, dict):
-            return self._send(case, body)
-        body = dict(body)
-        replacements = {"model": self._model, "messages": MESSAGES, "previous_response_id": self._response_id, **valid}
+            response = self.send(case.method, case.formatted_path, body)
+            if response.status_code == 404 and self._stored_ids and "{response_id}" in case.path:
+                return self.send(case.method, case.path.format(response_id=self._stored_ids.pop()), body)
+            return response
+        replacements = {"model": self._model, "messages": MESSAGES, "prompt": "hi", "input": "hi", **valid}
+        if self._stored_ids:
+            replacements["previous_response_id"] = self._stored_ids[-1]
         for _ in range(MAX_REPAIRS):
-            response = self._send(case, body := make_cheap(body, valid))
+            response = self.send(case.method, case.formatted_path, body := make_cheap(body, valid))
             field = field_at_fault(response)
             if field in replacements and body.get(field) != replacements[field]:
                 body[field] = replacements[field]
@@ -100,15 +114,16 @@ class Fuzzer:
                 break
         return response
 
-    def _send(self, case: Any, body: object) -> httpx.Response:
+    def send(self, method: str, path: str, body: object) -> httpx.Response:
+        """Send one request, and record a server error in its status or in its event stream."""
         content = body if isinstance(body, bytes) else json.dumps(body, default=repr).encode()
-        response = self._http.request(case.method, case.formatted_path, content=content, params=case.query)
+        response = self._http.request(method, path, content=content)
         is_stream = response.headers.get("content-type", "").startswith("text/event-stream")
         if response.is_server_error or (is_stream and SERVER_ERROR_EVENT.search(response.text)):
-            self.failures.append(f"{case.method} {case.formatted_path} {content!r} -> {response.text[-500:]}")
+            self.failures.append(f"{method} {path} {content!r} -> {response.text[-500:]}")
             print("server error:", self.failures[-1], flush=True)
-        elif case.path == "/v1/responses" and response.is_success and not is_stream:
-            self._response_id = response.json()["id"]
+        elif path == "/v1/responses" and response.is_success and not is_stream and response.json()["store"]:
+            self._stored_ids.append(response.json()["id"])
         return response
 
 
@@ -147,7 +162,7 @@ def field_at_fault(response: httpx.Response) -> str:
     return match[0] if match else "messages"
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 async def deployment() -> AsyncIterator[Deployment]:
     """A cluster in which neither a second worker nor a restart can hide a crash."""
     async with deploy("tiny", workers=1, threads=1, restart=False, sink=print_log) as deployment:
@@ -155,9 +170,8 @@ async def deployment() -> AsyncIterator[Deployment]:
         await deployment.assert_no_leaks()
 
 
-@pytest.mark.slow
-async def test_generated_requests_cause_no_server_error(deployment: Deployment, soak: bool) -> None:
-    total = 10_000 if soak else 200
+@pytest.fixture
+def fuzzer(deployment: Deployment) -> Iterator[Fuzzer]:
     with httpx.Client(
         base_url=deployment.cluster.base_url.removesuffix("/v1"),
         headers={"content-type": "application/json"},
@@ -166,8 +180,28 @@ async def test_generated_requests_cause_no_server_error(deployment: Deployment, 
         timeout=TIMEOUT_S,
         trust_env=False,
     ) as http:
-        fuzzer = Fuzzer(http, deployment.model)
-        await asyncio.to_thread(fuzzer.run, total)
+        yield Fuzzer(http, deployment.model)
+
+
+@pytest.mark.parametrize("path", VALID_BODIES)
+async def test_extreme_values_cause_no_server_error(fuzzer: Fuzzer, path: str) -> None:
+    """Random cases rarely put one particular value into one particular field, so this tries each pair."""
+    reference = fuzzer.document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]["$ref"]
+    fields = fuzzer.document["components"]["schemas"][reference.rpartition("/")[2]]["properties"]
+    valid = VALID_BODIES[path] | {"model": "tiny", "tools": None}
+    statuses = set()
+    for name, field in fields.items():
+        for alternative in field.get("anyOf", [field]):
+            for value in EXTREMES.get(alternative.get("type"), ()):
+                body = make_cheap(valid | {name: value}, valid)
+                statuses.add((await asyncio.to_thread(fuzzer.send, "POST", path, body)).status_code)
+    assert not fuzzer.failures, min(fuzzer.failures, key=len)
+    assert statuses == {200, 400}
+
+
+async def test_generated_requests_cause_no_server_error(fuzzer: Fuzzer, soak: bool) -> None:
+    total = 10_000 if soak else 200
+    await asyncio.to_thread(fuzzer.run, total)
     assert not fuzzer.failures, min(fuzzer.failures, key=len)
     assert fuzzer.cases.total() >= total
     for path in VALID_BODIES:
