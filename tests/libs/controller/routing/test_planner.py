@@ -99,3 +99,11 @@ def test_a_plan_is_reduced_to_gpu_hits_only_if_one_of_them_wins() -> None:
     reduced = gpu_only_plan(REQUEST, plan_for(fleet, REQUEST), ())
     assert reduced is not None and reduced.partial and len(reduced.ranked) == 1
     assert gpu_only_plan(REQUEST, plan_for(fleet, REQUEST, avoid=["w0"]), ["w0"]) is None
+
+
+def test_the_preferred_worker_wins_unless_it_is_unusable() -> None:
+    fleet = observe(Fleet(), heartbeat("idle"), heartbeat("busy", load=Load(500)), heartbeat("leaving", draining=True))
+    plan = plan_for(fleet, replace(REQUEST, preferred_worker="busy"))
+    assert best_of(plan).worker == "busy" and plan.partial
+    for worker in ("busy", "leaving", "unknown"):
+        assert best_of(plan_for(fleet, replace(REQUEST, preferred_worker=worker), avoid=["busy"])).worker == "idle"

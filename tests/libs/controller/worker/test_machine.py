@@ -341,3 +341,8 @@ def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunne
     assert declined(driver.offer(make_offer(), tunnel=2)).reason is DeclineReason.DUPLICATE
     driver.feed(events.Quiesced(ASSIGNMENT))
     assert [type(effect) for effect in driver.offer(make_offer(), tunnel=3)] == [effects.Reserve]
+
+
+def test_a_resumed_stream_is_not_declined_for_a_long_queue() -> None:
+    resumed = replace(make_offer().request, output_start=3)
+    assert isinstance(Driver().offer(make_offer(request=resumed), 1e6)[0], effects.Reserve)

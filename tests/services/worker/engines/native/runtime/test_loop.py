@@ -350,3 +350,12 @@ def test_neither_prefill_nor_decode_starves_at_the_smallest_token_budget(tiny: M
     assert job.pages.ends == list(range(2, length + 1, 2))
     for events in harness.batches[1 : length // 2 + 1]:
         assert {event.assignment for event in events} == {*range(7), "prompt"}
+
+
+def test_a_resumed_stream_gets_a_lane_before_new_requests(tiny: ModelPair) -> None:
+    harness = Harness(tiny, lanes=1)
+    for key, output_start in (("first", 20), ("second", 20), ("resumed", 15)):
+        harness.loop.submit(harness.job(key, tiny.prompt(20, seed=1), 2, output_start=output_start))
+    with harness:
+        harness.finish("first", "second", "resumed")
+    assert list(dict.fromkeys(batch[0].assignment for batch in harness.batches)) == ["resumed", "first", "second"]

@@ -69,7 +69,7 @@ SAMPLINGS = st.builds(
 def test_all_parameters_agree_with_numpy(sampling: Sampling, seed: int, tokens: list[int], choice: int) -> None:
     logits = np.random.default_rng(seed).normal(0, 3, 32).astype(np.float32)
     start = len(tokens) // 2
-    sampler = Sampler(sampling, tokens, start, choice, None)
+    sampler = Sampler(sampling, tokens, start, choice)
     token = sampler.sample(torch.from_numpy(logits), len(tokens))
     probs = reference_probs(logits.astype(np.float64), tokens, start, sampling)
     assert agrees(probs, token, uniform(sampling.seed, len(tokens), choice), 1e-5)

@@ -1,0 +1,151 @@
+"""Slices, choices, logprobs and grammars between the ingress's router client and real workers."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from libs.contracts.segue.v1 import catalog_pb2
+from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Sampling
+from libs.service.transport import Transport
+from libs.tunnel import Registry
+from services.ingress.errors import ApiError
+from services.ingress.upstream.progress import TokenBatch
+from services.ingress.upstream.router_client import GenerationResult, RouterClient, SharedPrompt
+from services.ingress.upstream.router_tunnels import RouterTunnels
+from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, random_prompt, recorded_attempts
+from tests.support.deployment import Deployment
+
+CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "logprobs": 3, "prompt_logprobs": 2}
+
+
+@dataclass
+class Output:
+    tokens: list[int] = field(default_factory=list)
+    logprobs: list[float] = field(default_factory=list)
+    prompt_logprobs: list[float] = field(default_factory=list)
+    result: GenerationResult | None = None
+
+    def assert_equals(self, other: Output) -> None:
+        assert self.tokens == other.tokens and len(self.logprobs) == len(self.tokens)
+        assert self.logprobs == pytest.approx(other.logprobs, abs=1e-3)
+        assert self.prompt_logprobs and self.prompt_logprobs == pytest.approx(other.prompt_logprobs, abs=1e-3)
+
+
+@dataclass
+class Client:
+    model: str
+    tunnels: RouterTunnels
+
+    def request(self, prompt: list[int], max_tokens: int, choice: int = 0, **sampling: Any) -> GenerationRequest:
+        return GenerationRequest(
+            request_id=uuid.uuid4().hex,
+            tenant="default",
+            model=self.model,
+            tokens=prompt,
+            output_start=len(prompt),
+            max_new_tokens=max_tokens,
+            sampling=Sampling(temperature=1.0, frequency_penalty=0.5, **sampling),
+            stop_token_ids=[1] if "grammar" in sampling else [],
+            choice_index=choice,
+            deadline_ms=int(TIMEOUT_S * 1_000),
+        )
+
+    async def run(
+        self,
+        request: GenerationRequest,
+        slice_tokens: int = 1_024,
+        shared: SharedPrompt | None = None,
+        on_first_token: Callable[[], Awaitable[None]] | None = None,
+    ) -> Output:
+        output = Output()
+
+        async def on_tokens(batch: TokenBatch) -> bool:
+            if on_first_token and not output.tokens:
+                await on_first_token()
+            output.tokens += batch.tokens
+            output.logprobs += [entry.logprob for entry in batch.logprobs]
+            output.prompt_logprobs += [entry.logprob for entry in batch.prompt_logprobs]
+            return True
+
+        client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, max_router_losses=5, slice_tokens=slice_tokens)
+        output.result = await client.generate(request, on_tokens, shared)
+        return output
+
+
+@pytest.fixture
+async def client(deployment: Deployment) -> AsyncIterator[Client]:
+    async with Registry() as registry, asyncio.TaskGroup() as tasks:
+        tunnels = RouterTunnels([deployment.cluster.router_target], Transport(), registry)
+        running = tasks.create_task(tunnels.run())
+        yield Client(deployment.model, tunnels)
+        running.cancel()
+
+
+async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client, deployment: Deployment) -> None:
+    prompt = random_prompt(300, seed=1601)
+    whole = await client.run(client.request(prompt, 70, **CONSTRAINED))
+    request = client.request(prompt, 70, **CONSTRAINED)
+    sliced = await client.run(request, slice_tokens=7)
+    sliced.assert_equals(whole)
+    assert sliced.result.usage == whole.result.usage and len(sliced.result.attempts) == 1
+    attempts = await recorded_attempts(deployment, request.request_id, at_least=10)
+    assert {attempt.outcome for attempt in attempts} == {catalog_pb2.ATTEMPT_OUTCOME_COMPLETED}
+    assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [300]
+
+
+@pytest.mark.slow
+async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Client) -> None:
+    requests = [client.request(random_prompt(5, seed), 24) for seed in range(1610, 1650)]
+    outputs = await asyncio.gather(*(client.run(request, slice_tokens=3) for request in requests))
+    assert {len(output.tokens) for output in outputs} == {24}
+
+
+@pytest.mark.parametrize(("length", "prompt_logprobs"), [(20, 0), (70, 1), (600, 0)])
+async def test_choices_compute_their_prompt_once(client: Client, length: int, prompt_logprobs: int) -> None:
+    prompt, shared = random_prompt(length, seed=16_000 + length), SharedPrompt()
+    requests = [client.request(prompt, 12, choice, prompt_logprobs=prompt_logprobs) for choice in range(4)]
+    first, *others = await asyncio.gather(*(client.run(request, shared=shared) for request in requests))
+    assert first.result.usage.computed_tokens == length
+    assert len(first.prompt_logprobs) == prompt_logprobs * (length - 1)
+    for other in others:
+        assert (other.result.usage.computed_tokens, other.result.usage.restored_tokens) == (length % PAGE_SIZE, 0)
+        assert other.tokens != first.tokens and other.prompt_logprobs == first.prompt_logprobs
+
+
+async def test_a_rejected_grammar_is_a_400_without_retry_or_quarantine(client: Client, deployment: Deployment) -> None:
+    for _ in range(3):
+        request = client.request([2, 16, 16], 4, grammar="start: /(/")
+        with pytest.raises(ApiError) as refused:
+            await client.run(request)
+        assert refused.value.status == 400 and "grammar is invalid" in refused.value.message
+    assert len(await recorded_attempts(deployment, request.request_id)) == 1
+    assert (await client.run(client.request([2, 16, 16], 4))).tokens
+
+
+async def test_too_many_prompt_logprobs_are_a_400(client: Client) -> None:
+    with pytest.raises(ApiError) as refused:
+        await client.run(client.request([7] * 30_000, 1, prompt_logprobs=21))
+    assert refused.value.status == 400 and "fewer alternatives" in refused.value.message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["worker", "router"])
+async def test_grammar_and_logprobs_survive_a_kill(client: Client, deployment: Deployment, victim: str) -> None:
+    prompt, shared, cluster = random_prompt(30, seed=1602), SharedPrompt(), deployment.cluster
+
+    async def kill() -> None:
+        child = cluster.workers[shared.worker].child if victim == "worker" else cluster.routers[0]
+        child.kill()
+        await child.wait_crashed()
+
+    whole = await client.run(client.request(prompt, 120, **CONSTRAINED))
+    # The second slice cannot begin before the kill, however fast the worker is.
+    resumed = await client.run(client.request(prompt, 120, **CONSTRAINED), 100, shared, kill)
+    resumed.assert_equals(whole)
+    assert victim == "router" or len(resumed.result.attempts) == 2

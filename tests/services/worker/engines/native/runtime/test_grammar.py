@@ -1,0 +1,85 @@
+"""Grammars constrain their own job, and neither stall nor fail the others."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+
+from libs.controller.protocol import Sampling
+from services.worker.engines.base import InvalidJobError
+from services.worker.engines.native.runtime.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
+from tests.services.worker.engines.native.harness import TIMEOUT_S, Harness, ModelPair
+
+ANY_TEXT = Sampling(grammar="start: /.*/")
+
+
+@pytest.fixture
+def tokenizer(folders: dict[str, Path]) -> LLTokenizer:
+    return load_grammar_tokenizer(folders["tiny"], (1, 5))
+
+
+@pytest.fixture
+def harness(tiny: ModelPair, tokenizer: LLTokenizer) -> Iterator[Harness]:
+    with Harness(tiny, tokenizer=tokenizer) as running:
+        yield running
+
+
+@pytest.mark.parametrize("temperature", [0.0, 1.0])
+def test_json_is_valid_and_resumes_at_any_token(harness: Harness, tokenizer: LLTokenizer, temperature: float) -> None:
+    properties = {"né": {"type": "string", "maxLength": 4}, "ok": {"type": "boolean"}}
+    schema = {"type": "object", "properties": properties, "required": list(properties), "additionalProperties": False}
+    grammar = LLMatcher.grammar_from_json_schema(schema, {"whitespace_flexible": False})
+    sampling = Sampling(temperature, grammar=grammar)
+    output = harness.run(harness.job("whole", [2, 9], 80, sampling, stop=(1, 5)))
+    assert json.loads(tokenizer.decode_str(output[:-1])).keys() == properties.keys()
+    for cut in range(1, len(output)):
+        job = harness.job(cut, [2, 9, *output[:cut]], 1, sampling, stop=(1, 5), output_start=2)
+        assert harness.run(job) == [output[cut]]
+
+
+@pytest.mark.parametrize("vocab", [500, 512, 600])
+def test_the_mask_fits_the_logits_and_the_stop_tokens(harness: Harness, tokenizer: LLTokenizer, vocab: int) -> None:
+    request = harness.job("a", [2], 1, ANY_TEXT, stop=(4, 5, 9_999)).request
+    with ThreadPoolExecutor(1) as executor:
+        mask = Grammar(request, tokenizer, vocab, executor).mask.result()
+    assert len(mask) == vocab and mask[499] and not mask[512:].any()
+    assert mask[:6].nonzero().flatten().tolist() == [4, 5]
+
+
+@pytest.mark.parametrize(("grammar", "compiles"), [("start: /(/", False), ('start: /[01]/ loop\nloop: "a" loop', True)])
+def test_a_hostile_grammar_is_invalid(harness: Harness, grammar: str, compiles: bool) -> None:
+    harness.loop.submit(harness.job("hostile", [2], 9, Sampling(grammar=grammar), stop=(1,)))
+    assert len(harness.run(harness.job("other", [2], 9))) == 9
+    harness.finish("hostile")
+    assert harness.ended("hostile").invalid and bool(harness.output("hostile")) == compiles
+
+
+def test_a_stuck_grammar_stalls_no_other_job(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    entered, release = threading.Event(), threading.Event()
+    with monkeypatch.context() as patch:
+        patch.setattr(Grammar, "_mask_after", lambda *_: entered.set() or release.wait(2 * TIMEOUT_S))
+        harness.loop.submit(harness.job("stuck", [2], 9, ANY_TEXT, stop=(1,)))
+        assert entered.wait(TIMEOUT_S)
+    try:
+        assert harness.run(harness.job("other", [2], 9, ANY_TEXT, stop=(1,)))
+        harness.loop.cancel("stuck")
+        harness.finish("stuck")
+        assert harness.ended("stuck").cancelled
+    finally:
+        release.set()
+
+
+def test_a_grammar_needs_a_tokenizer_a_stop_token_and_a_bounded_size(harness: Harness, tmp_path: Path) -> None:
+    without_tokenizer = Harness(harness.pair, tokenizer=load_grammar_tokenizer(tmp_path, (1,)))
+    with pytest.raises(InvalidJobError, match="tokenizer"):
+        without_tokenizer.loop.submit(harness.job("a", [2], 1, ANY_TEXT, stop=(1,)))
+    with pytest.raises(InvalidJobError, match="stop_token_ids"):
+        harness.loop.submit(harness.job("a", [2], 1, ANY_TEXT))
+    with pytest.raises(InvalidJobError, match="characters"):
+        harness.loop.submit(harness.job("a", [2], 1, Sampling(grammar=" " * (MAX_GRAMMAR_CHARS + 1)), stop=(1,)))
