@@ -4,7 +4,7 @@ One recursive-descent parser covers all formats:
 
     answer = [reasoning] {text | block}
     block  = start_marker (calls | "[" calls "]" | name ["[CALL_ID]" id] ["[ARGS]"] arguments) [end_marker]
-    calls  = call {("," | ";") call}
+    calls  = call {["," | ";"] call}
     call   = a JSON object with "name", and "arguments" or "parameters"
 
 A block is held back until it is complete, so that a malformed one can be returned as text. The exception is a forced
@@ -108,7 +108,7 @@ class OutputParser:
             return
         listed = yield from scanner.accept("[")
         yield from self._read_json_call(marked)
-        while (yield from scanner.accept("," if listed else ";")):
+        while (yield from self._another_call_follows()):
             yield from self._read_json_call(marked)
         if listed:
             yield from scanner.expect("]")
@@ -118,6 +118,11 @@ class OutputParser:
             if not end_marker.startswith(scanner.unread):
                 raise MalformedError
             scanner.unread = ""
+
+    def _another_call_follows(self) -> Reading[bool]:
+        scanner = self._scanner
+        yield from scanner.skip_whitespace()
+        return (yield from scanner.accept(",")) or (yield from scanner.accept(";")) or (yield from scanner.at("{"))
 
     def _read_named_call(self) -> Reading[None]:
         scanner = self._scanner

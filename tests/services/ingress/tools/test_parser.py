@@ -63,6 +63,7 @@ def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> t
         (HERMES, '<tool_call>{"name": "g"}', "", [CALL_G]),
         (HERMES, '<tool_call>{"name": "g", "arguments": null}', "", [CALL_G]),
         (HERMES, '<tool_call>{"name": "g", "arguments": "{}"}', "", [CALL_G]),
+        (HERMES, f"<tool_call>\n{F}\n{G}\n</tool_call>", "", [CALL_F, CALL_G]),
         (LLAMA3, G, "", [CALL_G]),
         (LLAMA3, f"Sure.<|python_tag|>{F}; {G}", "Sure.", [CALL_F, CALL_G]),
         (MISTRAL_NEMO, f'[TOOL_CALLS] [{F[:-1]}, "id": "abcdefghi"}}, {G}]', "", [CALL_F, CALL_G]),
