@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from huggingface_hub.errors import StrictDataclassError
@@ -160,7 +160,7 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel
     register()
     target = resolve_device(device)
     try:
-        model, report = AutoModelForCausalLM.from_pretrained(
+        loaded: Any = AutoModelForCausalLM.from_pretrained(
             str(folder),
             dtype=DTYPES[variant.dtype],
             attn_implementation=ATTENTION,
@@ -169,6 +169,7 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel
         )
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise ModelFilesError(f"{folder} cannot be loaded ({error})", "Fetch or convert it again") from error
+    model, report = loaded
     # transformers fills missing tensors at random, so workers with one fingerprint would compute different KV cache.
     if missing := sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES)):
         raise ModelFilesError(
