@@ -48,8 +48,3 @@ def point_clients_at_server(server: str, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     monkeypatch.setenv("ANTHROPIC_BASE_URL", server)
     monkeypatch.setenv("ANTHROPIC_API_KEY", "none")
-
-
-@pytest.fixture(scope="session")
-def anyio_backend() -> str:
-    return "asyncio"

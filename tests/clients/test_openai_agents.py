@@ -17,7 +17,6 @@ from tests.clients.scenarios import (
     get_weather,
 )
 
-pytestmark = pytest.mark.anyio
 # The client reads the part of a model name before the first slash as a provider.
 make_agent = partial(Agent, "assistant", model=f"openai/{MODEL}", model_settings=ModelSettings(**SAMPLING))
 

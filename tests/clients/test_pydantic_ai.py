@@ -16,7 +16,6 @@ from tests.clients.scenarios import (
     get_weather,
 )
 
-pytestmark = pytest.mark.anyio
 make_agent = partial(Agent, f"openai:{MODEL}", model_settings=SAMPLING)
 
 

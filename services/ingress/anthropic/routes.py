@@ -84,10 +84,14 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
 
 def _error_body(error: ApiError) -> Json:
     kind = _ERROR_TYPES.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
-    # The format has no error codes, so clients look for Anthropic's wording to decide when to compact a conversation.
+    # Clients look for Anthropic's wording to decide when to compact a conversation.
     prefix = "The prompt is too long. " if error.code == "context_length_exceeded" else ""
     field = f" (parameter '{error.param}')" if error.param and error.param not in error.message else ""
-    return {"type": "error", "error": {"type": kind, "message": prefix + error.message + field}}
+    body: Json = {"type": kind, "message": prefix + error.message + field}
+    if error.param == "thread":
+        # The SDK's tool runner asks for a thread by default. On this code, it sends the whole history instead.
+        body["details"] = {"error_code": "thread_unsupported_request"}
+    return {"type": "error", "error": body}
 
 
 _ERRORS = ErrorFormat(_error_body, event_name="error")

@@ -216,6 +216,13 @@ async def test_errors_have_anthropics_format(folder: Path) -> None:
         assert not harness.router.calls
 
 
+async def test_threads_are_refused_with_the_code_on_which_the_sdk_falls_back(folder: Path) -> None:
+    async with running(folder, answers("")) as harness:
+        response = await post(harness, thread={"type": "create"})
+    assert response.status_code == 400
+    assert response.json()["error"]["details"] == {"error_code": "thread_unsupported_request"}
+
+
 async def test_a_failure_in_a_stream_is_its_last_event(folder: Path) -> None:
     async def fails(call: RouterCall) -> None:
         call.tokens(encode("a"), 0)
