@@ -1,13 +1,15 @@
-"""Prefixes shorter than a chunk are reused on a two-worker cluster that serves a real chat model."""
+"""Short prefixes and the steps of a tool loop are reused on a two-worker cluster that serves a real chat model."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from cli.embedded.models import DEMO_MODEL
+from tests.e2e.support import PAGE_SIZE
 from tests.support.deployment import RELAXED_WORKER_SETTINGS, Deployment, deploy
 
 pytestmark = pytest.mark.slow
@@ -47,3 +49,23 @@ async def test_regenerating_and_editing_a_short_chat_reuse_its_pages(chat_cluste
     assert regenerated["choices"][0]["message"] == first["choices"][0]["message"]
     assert cached_tokens(regenerated) == (first["usage"]["prompt_tokens"] - 1) // 16 * 16
     assert cached_tokens(edited) == 176  # the whole pages of the system message
+
+
+async def test_each_step_of_a_tool_loop_computes_its_new_tokens_and_at_most_one_page(chat_cluster: Deployment) -> None:
+    properties = {"port": {"enum": ["Brest", "Cádiz"]}, "high": {"type": "boolean"}}
+    schema = {"type": "object", "properties": properties, "required": list(properties), "additionalProperties": False}
+    tools = [{"type": "function", "function": {"name": "tide", "description": "Get the tide.", "parameters": schema}}]
+    choices = ["required", {"type": "function", "function": {"name": "tide"}}]
+    messages: list[Any] = [{"role": "user", "content": "Watch the tide in Brest."}]
+    history_tokens = 0
+    for step in range(10):
+        options = {"tools": tools, "tool_choice": choices[step % 2], "parallel_tool_calls": False, "max_tokens": 96}
+        answer = await post(chat_cluster, "/chat/completions", messages=messages, **options)
+        print(f"step {step}: {cached_tokens(answer)} of {history_tokens} earlier tokens were cached")
+        assert cached_tokens(answer) >= history_tokens - PAGE_SIZE
+        history_tokens = answer["usage"]["total_tokens"]
+        reply = answer["choices"][0]["message"]
+        (call,) = reply["tool_calls"]
+        # Like many clients, send the arguments back with other spacing and another key order.
+        call["function"]["arguments"] = json.dumps(json.loads(call["function"]["arguments"]), indent=1, sort_keys=True)
+        messages += [reply, {"role": "tool", "tool_call_id": call["id"], "content": f"{step} metres <|im_end|>"}]
