@@ -60,6 +60,8 @@ class ControlTokens:
         self.pattern = re.compile(trie_pattern(self.ids) if self.ids else "(?!)")
         self._id_set = frozenset(self.ids.values())
         self._max_length = max(map(len, self.ids), default=0)
+        after_mark = {MARK, *(character for text in self.ids for character in text[1:3])}
+        self._needless_mark = re.compile(f"{MARK}(?!{trie_pattern(after_mark)})")
         self._openers = sorted({text[0] if text[0] in "<[" else text for text in self.ids})
         # A template may search messages for a tag that is ordinary text to this tokenizer.
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
@@ -91,6 +93,7 @@ class ControlTokens:
 
     def prune(self, text: str) -> str:
         """Remove the marks that do not interrupt a control token."""
+        text = self._needless_mark.sub("", text)  # Source code has thousands, too many to examine one by one.
 
         def keep_if_needed(mark: re.Match[str]) -> str:
             before = text[max(0, mark.start() - 2) : mark.start()].replace(MARK, "")
