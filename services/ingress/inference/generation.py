@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from libs.contracts.segue.v1.common_pb2 import GenerationRequest
+from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Usage
 from libs.service import telemetry
 from services.ingress.errors import ApiError
 from services.ingress.http.endpoint import Exchange
@@ -179,13 +179,13 @@ class Generation:
         logprobs: Sequence[Logprob] = ()
         if batch.prompt_logprobs:
             logprobs = await offload(partial(decode_logprobs, token_bytes, ids[1:], batch.prompt_logprobs))
-        cached_tokens = min(batch.usage.cached_tokens, len(ids)) if batch.usage else 0
+        cached_tokens = _cached_tokens(batch.usage, len(ids))
         choice.started = Started(len(ids), cached_tokens, logprobs)
         await self._emit(choice, [choice.started])
 
     async def _finish(self, choice: _Choice, result: GenerationResult) -> Finished:
         prompt, output = choice.prompt, choice.output
-        started = choice.started or Started(len(prompt.ids), 0)
+        started = choice.started or Started(len(prompt.ids), _cached_tokens(result.usage, len(prompt.ids)))
         details = serving_details(
             choice.request.request_id,
             prompt,
@@ -251,3 +251,7 @@ def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
         counters.token_cache_spliced_tokens += prompt.spliced_tokens
     elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.
         counters.token_cache_misses += 1
+
+
+def _cached_tokens(usage: Usage | None, prompt_tokens: int) -> int:
+    return min(usage.cached_tokens, prompt_tokens) if usage else 0
