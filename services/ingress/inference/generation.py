@@ -203,7 +203,7 @@ class Generation:
             logprobs=output.logprobs,
             prompt_logprobs=started.prompt_logprobs,
             prompt_tokens=started.prompt_tokens,
-            cached_tokens=started.cached_tokens,
+            cached_tokens=details["cached_tokens"],
             reasoning_tokens=output.reasoning_tokens,
             details=details,
             turn_tokens=await self._cache_turn(choice),
