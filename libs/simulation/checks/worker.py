@@ -96,6 +96,7 @@ class WorkerChecker:
         """Check that an offer is admitted if no decline reason applies, and otherwise declined for one that does."""
         offer, spec = event.offer, self._spec
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
+        is_new = len(offer.request.tokens) == offer.request.output_start
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
             DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
@@ -104,7 +105,7 @@ class WorkerChecker:
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining,
             DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests,
-            DeclineReason.QUEUE_LONGER: event.queue_ms > offer.candidate.queue_ms + margin_ms,
+            DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
         match answers:
