@@ -16,7 +16,7 @@ from tests.e2e.support import SAMPLED
 from tests.support.deployment import Deployment
 from tests.support.hostile_schemas import exponential, reference_chain
 
-ITEMS = 60
+ITEMS = 40
 WORDS = {"type": "array", "items": {"type": "string", "maxLength": 6}, "minItems": ITEMS, "maxItems": ITEMS}
 SCHEMA = {"type": "object", "properties": {"words": WORDS}, "required": ["words"]}
 Json = dict[str, Any]
@@ -48,15 +48,18 @@ class Answer:
 
 async def stream(deployment: Deployment, fields: Json, inside_json: asyncio.Event | None = None) -> Answer:
     answer, url = Answer(), deployment.cluster.base_url + "/chat/completions"
-    async with deployment.http.stream("POST", url, json=chat_body(fields) | {"stream": True}) as response:
+    body = chat_body(fields) | {"stream": True, "stream_options": {"include_usage": True}}
+    async with deployment.http.stream("POST", url, json=body) as response:
         assert response.status_code == 200, await response.aread()
         async for line in response.aiter_lines():
             if not line.startswith("data: {"):
                 continue
             event = json.loads(line.removeprefix("data: "))
             assert "error" not in event, event
+            if not event["choices"]:
+                answer.served = event["segue"]
+                continue
             (choice,) = event["choices"]
-            answer.served = event.get("segue") or answer.served
             answer.content += choice["delta"].get("content") or ""
             answer.finish_reasons += filter(None, [choice["finish_reason"]])
             for call in choice["delta"].get("tool_calls", ()):
@@ -80,7 +83,7 @@ async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment,
         await worker.child.wait_crashed()
     answer = streaming.result()
     first, *_, resumed = answer.served["attempt_details"]
-    assert first["worker"] == worker.name and resumed["epoch"] != first["epoch"] and resumed["resumed_at"] > 0
+    assert first["worker"] == worker.name != resumed["worker"] and resumed["resumed_at"] > 0
     assert (answer.names, answer.finish_reasons) == ((["note"], ["tool_calls"]) if call else ([], ["stop"]))
     assert answer == await stream(deployment, fields)
 

@@ -52,7 +52,7 @@ class ChoiceOutput:
         """Return the events of new tokens, one token at a time so that they do not depend on batching."""
         events: list[Tokens | Delta] = []
         for position, token in enumerate(tokens):
-            if self.text.stopped or self._request.max_tokens == 0:
+            if self.text.stopped or self.parser.stopped or self._request.max_tokens == 0:
                 break
             decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1])
             self.logprobs += decoded
@@ -71,7 +71,7 @@ class ChoiceOutput:
 
     @property
     def finish_reason(self) -> FinishReason:
-        ended_by_model = self.text.stopped and self.text.stop_string is None
+        ended_by_model = self.parser.stopped or (self.text.stopped and self.text.stop_string is None)
         return "tool_calls" if self._calls and ended_by_model else self.text.finish_reason
 
     @property

@@ -171,8 +171,8 @@ class Generation:
         events = choice.output.feed(batch.tokens, batch.logprobs)
         self._charge_output(len(choice.output.text.ids) - charged_tokens)  # Tokens after a stop string are free.
         await self._emit(choice, events)
-        # Workers never see text, so the ingress must cancel the request when a stop string matches.
-        return choice.output.text.stop_string is None
+        # Workers never see text, so the ingress must cancel the request at a stop string or a surplus tool call.
+        return choice.output.text.stop_string is None and not choice.output.parser.stopped
 
     async def _start(self, choice: _Choice, batch: TokenBatch) -> None:
         ids, token_bytes = choice.prompt.ids, self.model.tokenizer.token_bytes

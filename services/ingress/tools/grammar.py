@@ -18,7 +18,7 @@ from services.ingress.tools.plan import OutputPlan
 from services.ingress.tools.schemas import Json, prepare_parameters, prepare_schema
 
 MAX_CALLS = 16
-"""The most calls in one constrained answer. A small model may otherwise repeat a call until its context is full."""
+"""The most calls in one constrained answer. A small model may otherwise invent calls until its context is full."""
 
 
 def build_grammar(plan: OutputPlan) -> str:

@@ -7,8 +7,8 @@ One recursive-descent parser covers all formats:
     calls  = call {["," | ";"] call}
     call   = a JSON object with "name", and "arguments" or "parameters"
 
-A block is held back until it is complete, so that a malformed one can be returned as text. The exception is a forced
-call in a streamed response: the grammar guarantees its form, so its arguments are passed on as they arrive.
+A block is held back until it is complete, so that a malformed one can be returned as text. The exception is the first
+forced call of a streamed response: the grammar guarantees its form, so its arguments are passed on as they arrive.
 """
 
 from __future__ import annotations
@@ -29,27 +29,37 @@ _NEWLINES = re.compile(r"\n*")
 _NAME = re.compile(r"[^\[{\n]*")
 
 
+class _SurplusCallError(Exception):
+    """The model made a call that must not be returned."""
+
+
 class OutputParser:
     """The parser of one choice.
 
     Attributes:
         streaming: Set this before the first text if the client sees the deltas as they are produced.
+        stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
     """
 
     def __init__(self, plan: OutputPlan) -> None:
         self.streaming = False
+        self.stopped = False
         self._plan = plan
         self._format = plan.call_format
         self._scanner = Scanner()
         self._deltas: list[Delta] = []
         self._held_calls: list[tuple[str, str]] = []
         self._call_count = 0
+        self._calls: list[tuple[str, str]] = []
         self._steps = self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
         """Consume more text and return the deltas that are now certain."""
         self._scanner.unread += text
-        next(self._steps, None)
+        try:
+            next(self._steps, None)
+        except _SurplusCallError:
+            self.stopped = True
         deltas, self._deltas = self._deltas, []
         return deltas
 
@@ -94,10 +104,7 @@ class OutputParser:
                 if self._call_count == calls_before:
                     self._emit_text("".join(scanner.consumed))
                 return
-            for name, arguments in self._held_calls:
-                if self._plan.parallel or not self._call_count:
-                    self._emit_start(name)
-                    self._emit_arguments(arguments)
+            self._release_calls()
             yield from scanner.skip_whitespace()
 
     def _read_block(self, marked: bool) -> Reading[None]:
@@ -130,10 +137,10 @@ class OutputParser:
         if (yield from scanner.accept(CALL_ID)):
             yield from scanner.take(_NAME)
         yield from scanner.accept(ARGS)
-        if self.streaming and self._plan.forced:
+        if self._streams_next_call():
             yield from self._stream_call(name)
         else:
-            self._held_calls.append((name, _object_text((yield from scanner.take_json()))))
+            self._hold_call(name, (yield from scanner.take_json()))
 
     def _read_json_call(self, marked: bool) -> Reading[None]:
         scanner = self._scanner
@@ -149,7 +156,7 @@ class OutputParser:
                 yield from scanner.take_json()
             elif key not in ("arguments", "parameters"):
                 raise MalformedError
-            elif self.streaming and self._plan.forced and name:
+            elif self._streams_next_call() and name:
                 yield from self._stream_call(name)
                 yield from scanner.expect("}")
                 return
@@ -158,11 +165,30 @@ class OutputParser:
             if not (yield from scanner.accept(",")):
                 break
         yield from scanner.expect("}")
-        self._held_calls.append((self._known_tool(name), _object_text(arguments)))
+        self._hold_call(self._known_tool(name), arguments)
 
     def _stream_call(self, name: str) -> Reading[None]:
         self._emit_start(name)
-        yield from self._scanner.take_json(self._emit_arguments)
+        self._calls.append((name, (yield from self._scanner.take_json(self._emit_arguments))))
+
+    def _streams_next_call(self) -> bool:
+        return self.streaming and self._plan.forced and not self._call_count
+
+    def _hold_call(self, name: str, arguments: str) -> None:
+        self._held_calls.append((name, _object_text(arguments)))
+        if self._plan.needs_grammar:  # The rest of the block cannot be malformed.
+            self._release_calls()
+
+    def _release_calls(self) -> None:
+        for name, arguments in self._held_calls:
+            # A small model that wants to add prose, which the grammar forbids, repeats its calls instead.
+            looping = self._plan.needs_grammar and (name, arguments) in self._calls
+            if looping or (self._calls and not self._plan.parallel):
+                raise _SurplusCallError
+            self._calls.append((name, arguments))
+            self._emit_start(name)
+            self._emit_arguments(arguments)
+        self._held_calls.clear()
 
     def _known_tool(self, name: object) -> str:
         if not isinstance(name, str) or name not in self._plan.tools:

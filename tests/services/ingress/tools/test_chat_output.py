@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import Harness, parse_events, running
 from tests.services.ingress.support.models import EOS, byte_level, write_folder
 from tests.services.ingress.support.tool_templates import HERMES, LLAMA, MISTRAL, NO_SYSTEM
@@ -65,6 +65,16 @@ async def test_calls_follow_the_template(tmp_path: Path, template: str, output: 
             assert len(pieces) > 2 and last_grammar_allows(harness, output)
         else:
             assert not harness.router.calls[-1].submit.request.sampling.grammar
+
+
+@pytest.mark.parametrize("fields", [{"tool_choice": "required"}, {"parallel_tool_calls": False}])
+async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, object]) -> None:
+    endless = stalls_after(ids(f"{HERMES_CALL}\n" * 3)[:-1])
+    async with running(write_folder(tmp_path, TOKENIZER, chat_template=HERMES), endless) as harness:
+        (choice,) = (await harness.chat(tools=TOOLS, **fields)).json()["choices"]
+        message = choice["message"]
+        assert (choice["finish_reason"], message["content"], len(message["tool_calls"])) == ("tool_calls", None, 1)
+        await harness.wait_idle()
 
 
 async def test_tool_choices_and_truncation(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> t
 def test_calls_are_recognised(spelling: CallFormat, text: str, content: str, calls: Calls) -> None:
     plan = replace(PLAN, call_format=spelling)
     assert parse(plan, text) == parse(plan, [text]) == ("", content, calls)
-    assert parse(replace(plan, parallel=False), text) == ("", content, calls[:1])
+    assert parse(replace(plan, parallel=False), text)[2] == calls[:1]
 
 
 @pytest.mark.parametrize("spelling", CALL_FORMATS.values())
@@ -138,8 +138,14 @@ def test_result_is_independent_of_the_split(spelling: CallFormat, text: str, cut
 
 
 @given(SPELLINGS, st.dictionaries(TEXTS, TEXTS | st.lists(st.integers() | st.none()), max_size=3), st.booleans())
-def test_arguments_are_returned_verbatim(spelling: CallFormat, value: dict[str, Any], streaming: bool) -> None:
+def test_forced_calls_are_verbatim_until_one_repeats(
+    spelling: CallFormat, value: dict[str, Any], streaming: bool
+) -> None:
     arguments = json.dumps(value, ensure_ascii=False)
-    calls = spelling.separator.join([spelling.head % "f" + arguments + spelling.tail] * 2)
+    calls = spelling.separator.join(spelling.head % name + arguments + spelling.tail for name in "fgf")
     plan = replace(PLAN, call_format=spelling, forced=True)
-    assert parse(plan, spelling.opening + calls + spelling.closing, streaming) == ("", "", [("f", arguments)] * 2)
+    assert parse(plan, spelling.opening + calls + spelling.closing, streaming) == (
+        "",
+        "",
+        [("f", arguments), ("g", arguments)],
+    )
