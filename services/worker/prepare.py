@@ -25,13 +25,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Make a model ready to load.")
     parser.add_argument("--model", required=True, help="a built-in name, a folder, a .gguf file or a hub id")
     parser.add_argument("--cache-dir", required=True, type=Path, help="where converted models are kept")
+    parser.add_argument("--engine", default="native", help="the engine that will load the model")
     args = parser.parse_args()
     try:
         folder = resolve(
             args.model,
             args.cache_dir,
             lambda stage, fraction: _print_event(stage=stage, fraction=fraction),
-            require_family,
+            require_family if args.engine == "native" else lambda _: None,
         )
     except ModelError as error:
         _print_event(error=str(error))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
@@ -10,6 +11,7 @@ from pydantic import ByteSize, Field, SecretStr, field_validator, model_validato
 from libs.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
 MODEL = Group("Model")
+VLLM = Group("vLLM engine")
 BATCHING = Group("Batching and admission")
 KV_CACHE = Group("KV cache on the device")
 LOCAL_TIERS = Group("RAM and SSD tiers")
@@ -31,8 +33,8 @@ class WorkerSettings(ServiceSettings):
     )
     heartbeat_s: float = Field(1.0, ge=0.01, le=60, description="Seconds between heartbeats to each router")
 
-    engine: Annotated[Literal["native", "echo"], MODEL] = Field(
-        "native", description="Inference engine: native runs the model on PyTorch; echo only repeats the prompt"
+    engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(
+        "native", description="Inference engine: native (built in, on PyTorch), vllm, or echo, which only repeats the prompt"
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
@@ -51,6 +53,16 @@ class WorkerSettings(ServiceSettings):
     threads: Annotated[int, MODEL] = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
     max_context: Annotated[int, MODEL] = Field(
         0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
+    )
+
+    vllm_python: Annotated[str, VLLM] = Field(
+        "", description="Python interpreter of the environment that has vLLM; unset: the worker's own"
+    )
+    vllm_args: Annotated[str, VLLM] = Field(
+        "", description="Engine arguments of `vllm serve`, quoted as in a shell, such as '--tensor-parallel-size 2'"
+    )
+    vllm_timeout_s: Annotated[float, VLLM] = Field(
+        120.0, ge=1, le=3_600, description="Seconds that a started vLLM may be unresponsive before the worker exits"
     )
 
     lanes: Annotated[int, BATCHING] = Field(
@@ -150,6 +162,12 @@ class WorkerSettings(ServiceSettings):
     def _parse_page_size(cls, value: object) -> object:
         """Flags and variables arrive as text, which pydantic does not convert for a Literal of integers."""
         return int(value) if isinstance(value, str) and value.isdecimal() else value
+
+    @field_validator("vllm_args")
+    @classmethod
+    def _check_quoting(cls, value: str) -> str:
+        shlex.split(value)
+        return value
 
     @field_validator("advertise")
     @classmethod
