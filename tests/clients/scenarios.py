@@ -9,7 +9,7 @@ from typing import Literal
 from pydantic import BaseModel
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-MAX_TOKENS = 48
+MAX_TOKENS = 96
 SAMPLING = {"temperature": 0, "max_tokens": MAX_TOKENS}
 
 CAPITAL_QUESTION = "What is the capital of France?"
