@@ -49,7 +49,8 @@ def _content_grammar(constraint: Constraint) -> Json:
                 raise ValueError("the list of choices is empty")
             return {"lark_grammar": f"start: CHOICE\nCHOICE: {' | '.join(map(_quote, options))}"}
         case Grammar(source):
-            return {"lark_grammar": any_to_lark(source)}
+            # The converter would mistake Lark's common `?start:` for GBNF.
+            return {"lark_grammar": source if re.search(r"(?m)^\s*\?start\s*:", source) else any_to_lark(source)}
 
 
 def _call_rules(plan: OutputPlan) -> list[str]:

@@ -6,6 +6,7 @@ import copy
 import re
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import quote
 
 from services.ingress.tools.constraints import JsonSchema
 
@@ -16,6 +17,7 @@ _SCHEMAS_OR_LISTS = ("items", "prefixItems", "additionalItems", "additionalPrope
 _COMBINATORS = {"$ref", "allOf", "anyOf", "oneOf", "const", "enum"}
 _OBJECT_KEYWORDS = {"properties", "patternProperties", "required", "minProperties"}
 _ENFORCED_FORMATS = ("date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")
+_MAX_BOUND = 10**18  # llguidance fails on ranges that reach the limits of int64.
 _LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")
 
 # Chat templates write JSON with these separators. With free whitespace, a small model may never write anything else.
@@ -30,12 +32,15 @@ def prepare_schema(source: JsonSchema) -> Json:
     """
     schema = copy.deepcopy(dict(source.schema))
     nodes = list(_subschemas(schema))
+    for node in nodes:
+        _standardize(node)
     # Closing the parts of an intersection would make each forbid the properties of the others.
     may_close = not any(map(_is_intersection, nodes))
     for node in nodes:
         if not str(node.get("$ref", "#")).startswith("#"):
             raise ValueError(f"the $ref {node['$ref']!r} points outside the schema; move its target into $defs")
         _simplify(node, source.strict)
+        _narrow_bounds(node)
         if may_close and _lists_all_properties(node):
             node.setdefault("additionalProperties", False)
     return schema | {"x-guidance": _OPTIONS | {"lenient": not source.strict}}
@@ -63,6 +68,23 @@ def _subschemas(node: object) -> Iterator[Json]:
                 yield from _subschemas(list(value.values()))
             elif keyword in _SCHEMAS_OR_LISTS:
                 yield from _subschemas(value)
+
+
+def _standardize(node: Json) -> None:
+    """Rewrite the common deviations from JSON Schema."""
+    for keyword in [keyword for keyword, value in node.items() if value is None and keyword != "const"]:
+        del node[keyword]  # Go and Java clients write unset keywords as null.
+    if node.pop("nullable", False) is True and isinstance(node.get("type"), str):  # OpenAPI 3.0
+        node["type"] = [node["type"], "null"]
+    if isinstance(node.get("$ref"), str):  # Names of generic types, such as `Page[int]`, often come unescaped.
+        node["$ref"] = quote(node["$ref"], safe="#/$%:")
+
+
+def _narrow_bounds(node: Json) -> None:
+    """Narrow ranges such as that of int64 or double. A number in the narrower range still matches the schema."""
+    for keyword, sign in (("minimum", -1), ("exclusiveMinimum", -1), ("maximum", 1), ("exclusiveMaximum", 1)):
+        if isinstance(bound := node.get(keyword), int | float) and sign * bound > _MAX_BOUND:
+            node[keyword] = sign * _MAX_BOUND
 
 
 def _simplify(node: Json, strict: bool) -> None:
