@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from functools import partial
 
 from services.ingress.anthropic.conversation import to_conversation
@@ -57,9 +56,10 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.admit(PromptBody)
     model = await api.find_model(body.model)
     conversation = await exchange.offload(partial(to_conversation, body))
-    # Clients count to find out whether a prompt fits. This truncation cuts nothing, but it lifts the context limit.
-    request = InferenceRequest(model=body.model, input=conversation, truncate_prompt_tokens=sys.maxsize)
-    (prompt,) = await exchange.run_while_connected(tokenize_input(api, exchange.memory, tenant, model, request))
+    request = InferenceRequest(model=body.model, input=conversation)
+    (prompt,) = await exchange.run_while_connected(
+        tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
+    )
     return JsonResponse({"input_tokens": len(prompt.ids)})
 
 

@@ -46,6 +46,15 @@ class Body(BaseModel):
         known = {field.alias or name for name, field in cls.model_fields.items()}
         return {key: value for key, value in data.items() if value is not None or key not in known}
 
+    @model_validator(mode="before")
+    @classmethod
+    def _convert_whole_numbers(cls, data: object) -> object:
+        """Let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such values."""
+        if not isinstance(data, dict):
+            return data
+        whole = {key: int(value) for key, value in data.items() if isinstance(value, float) and value.is_integer()}
+        return data | whole if whole else data
+
 
 def invalid(reason: str, field: str = "") -> PydanticCustomError:
     """Return the error for a validator to raise on a bad value. A model validator names the `field` at fault."""
@@ -132,8 +141,14 @@ def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
             path, first = other_path, problem
     if first["type"] == "missing":
         return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
-    reasons = sorted({problem["msg"].removeprefix("Value error, ") for other, problem in problems if other == path})
+    reasons = sorted({_reason(problem) for other, problem in problems if other == path})
     return bad_request(f"Invalid '{path or 'body'}': {'; or '.join(reasons)}.", path or None, "invalid_value")
+
+
+def _reason(problem: ErrorDetails) -> str:
+    if problem["type"] == "model_type":  # pydantic's message names a class that the client does not know.
+        return "Input should be an object"
+    return problem["msg"].removeprefix("Value error, ")
 
 
 def _json_path(problem: ErrorDetails, content: object) -> str:

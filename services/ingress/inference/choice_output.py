@@ -33,7 +33,7 @@ class ChoiceOutput:
     ) -> None:
         self.text = OutputText(
             token_bytes,
-            request.stop,
+            () if plan.forced else request.stop,  # They could match a call's markup, which the client never sees.
             stop_ids,
             min_tokens=request.min_tokens,
             include_stop=request.include_stop_str_in_output,

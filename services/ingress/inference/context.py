@@ -33,7 +33,7 @@ class ApiContext(HttpContext):
         Raises:
             ApiError: 404 if the model is not served, 400 if the name is needed.
         """
-        if name is not None:
+        if name:
             return await self.directory.find(name)
         models = self.directory.list_models()
         if len(models) != 1:

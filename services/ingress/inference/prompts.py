@@ -17,7 +17,8 @@ from services.ingress.text.messages import Conversation
 from services.ingress.text.token_cache import CacheScope
 from services.ingress.upstream.model_directory import ServedModel
 
-_MAX_TOKENS_BEFORE_TRUNCATION = 1 << 20
+MAX_TOKENIZED = 1 << 20
+"""The most tokens of a prompt that is only counted, decoded or about to be truncated."""
 
 
 @dataclass(frozen=True)
@@ -34,16 +35,24 @@ class Prompt:
 
 
 async def tokenize_input(
-    api: ApiContext, memory: Reservation, tenant: Tenant, model: ServedModel, request: InferenceRequest
+    api: ApiContext,
+    memory: Reservation,
+    tenant: Tenant,
+    model: ServedModel,
+    request: InferenceRequest,
+    *,
+    must_fit: bool = True,
 ) -> list[Prompt]:
     """Return the request's prompts. A chat has exactly one.
+
+    Without `must_fit` they may exceed the context, because clients count tokens to find out how much to cut.
 
     Raises:
         ApiError: 400 if the template rejects the chat, an id is unknown or a prompt exceeds the context; 413 or 429
             for lack of memory.
     """
     param, tokenizer = request.input_param, model.tokenizer
-    limit = model.max_context if request.truncate_prompt_tokens is None else _MAX_TOKENS_BEFORE_TRUNCATION
+    limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
     if isinstance(request.input, Conversation):
         scope, meter = CacheScope(tenant.id, model.name), PromptMeter(limit, param, memory)
         try:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from services.ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
 from services.ingress.inference.request import InferenceRequest, reasoning_variables
@@ -26,8 +27,9 @@ _ROLES: dict[str, Role] = {
 
 
 class ContentPart(Body):
-    type: Literal["text", "refusal"]
+    type: Literal["text", "refusal", "thinking"]
     text: str | None = None
+    thinking: str | None = None
     refusal: str | None = None
     prompt_cache_breakpoint: Metadata = None
     cache_control: Metadata = None
@@ -39,10 +41,24 @@ class ContentPart(Body):
         return self
 
 
+def _standard_part(part: object) -> object:
+    """Accept the Responses API's names for a text part, as vLLM does."""
+    if isinstance(part, dict) and part.get("type") in ("input_text", "output_text"):
+        return part | {"type": "text"}
+    return part
+
+
+_Part = Annotated[ContentPart, only_types("text", "refusal", "thinking"), BeforeValidator(_standard_part)]
+
+
 class FunctionCall(Body):
     name: str
-    arguments: str = "{}"
+    arguments: str | dict[str, Any] = "{}"
     parsed_arguments: Metadata = None
+
+    def to_call(self, call_id: str) -> ToolCall:
+        text = self.arguments if isinstance(self.arguments, str) else json.dumps(self.arguments, ensure_ascii=False)
+        return ToolCall(call_id, self.name, text)
 
 
 class MessageToolCall(Body):
@@ -56,7 +72,7 @@ class ChatMessage(Body):
     """A message. It may have any field of a response's message, because clients send those back unchanged."""
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | Items[Annotated[ContentPart, only_types("text", "refusal")]] | None = None
+    content: str | Items[str | _Part] | None = None
     name: str | None = None
     refusal: str | None = None
     reasoning: str | None = None
@@ -77,18 +93,22 @@ class ChatMessage(Body):
         return self
 
     def to_message(self) -> Message:
-        content = self.content
+        content, thinking = self.content, ""
         if isinstance(content, list):
-            content = "\n".join(getattr(part, part.type) for part in content)
+            parts = [
+                ("text", part) if isinstance(part, str) else (part.type, getattr(part, part.type)) for part in content
+            ]
+            thinking = "\n".join(text for kind, text in parts if kind == "thinking")
+            content = "\n".join(text for kind, text in parts if kind != "thinking")
         calls = [(call.id, call.function) for call in self.tool_calls or ()]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
         return Message(
             role=_ROLES[self.role],
             content=content or self.refusal or "",
-            tool_calls=tuple(ToolCall(call_id, call.name, call.arguments) for call_id, call in calls),
+            tool_calls=tuple(call.to_call(call_id) for call_id, call in calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
-            reasoning=self.reasoning or self.reasoning_content,
+            reasoning=self.reasoning or self.reasoning_content or thinking or None,
             name=self.name,
         )
 

@@ -29,7 +29,6 @@ from services.ingress.text.messages import Conversation
 _MAX_BIASED_TOKENS = 1_024
 _MAX_STOP_TOKENS = 128
 
-ModelName = Annotated[str, Field(min_length=1)]
 TokenId = Annotated[int, Field(ge=0, le=0xFFFF_FFFF)]
 TopLogprobs = Annotated[int, Field(ge=0, le=MAX_TOP_LOGPROBS)]
 _StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
@@ -46,7 +45,7 @@ class GenerationBody(OutputFormatFields):
     """The fields common to chats and completions."""
 
     # OpenAI's fields
-    model: ModelName | None = None
+    model: str | None = None
     n: int = Field(1, ge=1, le=MAX_CHOICES)
     temperature: float | None = Field(None, ge=0, le=2)
     top_p: float | None = Field(None, ge=0, le=1)

@@ -10,12 +10,12 @@ from pydantic import Field, model_validator
 from services.ingress.http.endpoint import Exchange, JsonResponse
 from services.ingress.http.fields import Body, Items, invalid
 from services.ingress.inference.context import ApiContext
-from services.ingress.inference.prompts import check_token_ids, tokenize_input
+from services.ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
 from services.ingress.inference.request import InferenceRequest
-from services.ingress.limits import BYTES_PER_TOKEN, Reservation, check_context, offload
+from services.ingress.limits import BYTES_PER_TOKEN, Reservation, offload
 from services.ingress.openai.chat_fields import ChatMessage, TemplateFields
 from services.ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
-from services.ingress.openai.request_fields import ModelName, TokenId
+from services.ingress.openai.request_fields import TokenId
 from services.ingress.upstream.model_directory import ServedModel
 
 _INLINE_TOKENS = 2_048
@@ -24,7 +24,7 @@ _INLINE_TOKENS = 2_048
 class TokenizeBody(TemplateFields):
     """The body of POST /tokenize."""
 
-    model: ModelName | None = None
+    model: str | None = None
     prompt: str | None = None
     messages: Annotated[Items[ChatMessage], Field(min_length=1)] | None = None
     add_special_tokens: bool | None = None
@@ -48,8 +48,8 @@ class TokenizeBody(TemplateFields):
 class DetokenizeBody(Body):
     """The body of POST /detokenize."""
 
-    model: ModelName | None = None
-    tokens: Items[TokenId]
+    model: str | None = None
+    tokens: Items[TokenId] = Field(max_length=MAX_TOKENIZED)
 
 
 async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -61,7 +61,9 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.admit(TokenizeBody)
     model = await api.find_model(body.model)
     request = await exchange.offload(body.to_request)
-    (prompt,) = await exchange.run_while_connected(tokenize_input(api, exchange.memory, tenant, model, request))
+    (prompt,) = await exchange.run_while_connected(
+        tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
+    )
     token_strs = None
     if body.return_token_strs:
         exchange.memory.add(2 * len(prompt.ids) * BYTES_PER_TOKEN)
@@ -84,7 +86,6 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     api.authenticate(exchange)
     body = await exchange.admit(DetokenizeBody)
     model = await api.find_model(body.model)
-    check_context(len(body.tokens), model.max_context, "tokens")
     check_token_ids(body.tokens, model, "tokens")
     return JsonResponse({"prompt": await decode_prompt(model, body.tokens, exchange.memory)})
 

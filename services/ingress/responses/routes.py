@@ -91,7 +91,8 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     """Count the prompt tokens of a request without running it."""
     tenant = api.authenticate(exchange)
     body = await exchange.admit(ResponsesBody)
-    tokenize = partial(tokenize_input, api, exchange.memory, tenant, await api.find_model(body.model))
+    model = await api.find_model(body.model)
+    tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = _records(api, exchange, tenant)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
     (prompt,), _, _ = await exchange.run_while_connected(_fit_context(exchange, body, history, tokenize))

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 from pydantic_core import from_json
 
-from services.ingress.http.fields import Body, Items, Metadata, only_types, unsupported
+from services.ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
 from services.ingress.text.messages import Tool
 from services.ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -41,6 +41,13 @@ class ResponsesFunctionTool(_CallableTool):
     parameters: dict[str, Any] | None = None
     strict: bool = False
     output_schema: Metadata = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _explain_chat_layout(cls, data: object) -> object:
+        if isinstance(data, dict) and "function" in data and "name" not in data:
+            raise invalid("only chats nest a tool's fields; put 'name' and 'parameters' beside 'type'")
+        return data
 
     def as_function(self, name: str) -> Tool:
         return Tool(name, self.description, self.parameters, self.strict)

@@ -43,7 +43,7 @@ BAD_VALUES: list[tuple[str, Any]] = [
     ("temperature", -0.1), ("temperature", 2.1), ("temperature", "1"), ("top_p", 1.1), ("top_p", -1),
     ("frequency_penalty", 3), ("presence_penalty", -3), ("seed", 1.5), ("seed", 2**64), ("seed", "x"),
     ("stop", ""), ("stop", ["a", ""]), ("stop", ["a"] * 33), ("stop", 3), ("n", 129), ("n", 0), ("stream", "yes"),
-    ("stream_options", {"include_usage": True}), ("model", ""), ("model", 3), ("top_k", -2), ("min_p", 2),
+    ("stream_options", {"include_usage": True}), ("model", 3), ("top_k", -2), ("min_p", 2),
     ("repetition_penalty", 0), ("repetition_penalty", 1e300), ("min_tokens", 2**40), ("stop_token_ids", [600]),
     ("logit_bias", {"600": 1}), ("logit_bias", {"x": 1}), ("logit_bias", dict.fromkeys(range(1_025), 1)),
     ("logprobs", 21), ("prompt_logprobs", -1), ("guided_json", "{"), ("guided_choice", []),
@@ -94,6 +94,11 @@ async def test_bad_prompts(harness: Harness, prompt: Any) -> None:
 async def test_malformed_json(harness: Harness, raw: bytes) -> None:
     for path in ("/v1/chat/completions", "/v1/completions", "/tokenize"):
         error_of(await harness.http.post(path, content=raw))
+
+
+async def test_a_wrong_type_is_described_without_class_names(harness: Harness) -> None:
+    error = error_of(await harness.http.post("/v1/chat/completions", json=CHAT | {"response_format": "json"}))
+    assert error["message"] == "Invalid 'response_format': Input should be an object."
 
 
 async def test_missing_fields(harness: Harness) -> None:

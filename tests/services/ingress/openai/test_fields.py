@@ -229,6 +229,27 @@ async def test_refused_field_is_named(harness: Harness, api: str, path: str) -> 
     assert not harness.router.calls
 
 
+@pytest.mark.parametrize(
+    ("variant", "standard"),
+    [
+        ({"model": ""}, {"model": "m"}),
+        ({"max_tokens": 2.0, "top_k": 4.0, "seed": 7.0}, {"max_tokens": 2, "top_k": 4, "seed": 7}),
+        ({"messages": assistant(content=["a", "b"])}, {"messages": assistant(content="a\nb")}),
+        ({"messages": assistant(content=[{"type": "input_text", "text": "a"}])}, {"messages": part("text", "a")}),
+        ({"messages": assistant(content=[{"type": "output_text", "text": "a"}])}, {"messages": part("text", "a")}),
+        ({"messages": part("thinking", "r")}, {"messages": assistant(reasoning="r")}),
+        (
+            {"messages": assistant(tool_calls=[{"id": "c1", "function": CALL | {"arguments": {"x": 1}}}])},
+            {"messages": [USER, CALLED]},
+        ),
+    ],
+)
+async def test_variant_spelling_equals_the_standard_one(harness: Harness, variant: Json, standard: Json) -> None:
+    response, seen = await observe(harness, "chat/completions", variant)
+    assert_valid(response)
+    assert seen == (await observe(harness, "chat/completions", standard))[1]
+
+
 def field_paths(annotation: Any, prefix: str = "") -> Iterator[str]:
     """Walk one of the package's request types. A union's `type` tag is tested with the field that it selects."""
     if is_typeddict(annotation):

@@ -172,3 +172,15 @@ async def test_detokenize_inverts_tokenize(harness: Harness) -> None:
     response = await harness.http.post("/detokenize", json={"tokens": tokenized["tokens"]})
     assert response.json() == {"prompt": "<bos>the é"}
     assert (await harness.http.post("/detokenize", json={"tokens": [600]})).json()["error"]["param"] == "tokens"
+
+
+async def test_a_prompt_beyond_the_context_can_be_counted_and_decoded(harness: Harness) -> None:
+    text = "x y " * CONTEXT
+    tokenized = (await harness.http.post("/tokenize", json={"prompt": text, "add_special_tokens": False})).json()
+    assert tokenized["count"] > CONTEXT
+    assert (await harness.http.post("/detokenize", json={"tokens": tokenized["tokens"]})).json() == {"prompt": text}
+    counted = await harness.http.post("/v1/responses/input_tokens", json={"input": text})
+    assert counted.json()["input_tokens"] > CONTEXT
+    turns = [{"role": "user", "content": text}, {"role": "assistant", "content": "a"}, {"role": "user", "content": "b"}]
+    truncated = await harness.http.post("/v1/responses/input_tokens", json={"input": turns, "truncation": "auto"})
+    assert truncated.json()["input_tokens"] < CONTEXT

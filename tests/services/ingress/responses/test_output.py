@@ -110,3 +110,10 @@ async def test_a_failure_in_mid_stream_is_reported_and_not_stored(api: Api) -> N
         async with api.sdk.stream(model="m", input="hi") as stream:
             await stream.until_done()
     assert not api.harness.catalog.responses
+
+
+@pytest.mark.parametrize("stop", ["\n", "Oslo"], ids=["in the markup", "in the arguments"])
+async def test_a_stop_string_does_not_cut_a_forced_call(api: Api, stop: str) -> None:
+    api.reply_with(tool_call("weather", city="Oslo"))
+    (call,) = (await api.create(tools=[WEATHER], tool_choice="required", stop=stop))["output"]
+    assert call["arguments"] == '{"city": "Oslo"}'

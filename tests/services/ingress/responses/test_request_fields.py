@@ -91,3 +91,8 @@ async def test_a_missing_feature_is_refused_by_name(api: Api, fields: dict[str, 
 )
 async def test_an_invalid_value_is_named(api: Api, fields: dict[str, Any], param: str) -> None:
     assert (await api.error(400, **fields))["param"] == param
+
+
+async def test_a_tool_in_the_chat_layout_is_explained(api: Api) -> None:
+    error = await api.error(400, tools=[{"type": "function", "function": {"name": "f"}}])
+    assert error["param"] == "tools[0].function" and "beside 'type'" in error["message"]
