@@ -1,0 +1,1 @@
+"""The vLLM engine. `host` runs in vLLM's environment and imports this file, so it must import nothing."""
