@@ -47,6 +47,7 @@ class ChoiceOutput:
         self._content: list[str] = []
         self._reasoning: list[str] = []
         self._calls: list[tuple[ToolCallStart, list[str]]] = []
+        self._tokens_by_call_count: dict[int, int] = {}
 
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> list[Tokens | Delta]:
         """Return the events of new tokens, one token at a time so that they do not depend on batching."""
@@ -57,7 +58,16 @@ class ChoiceOutput:
             decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1])
             self.logprobs += decoded
             events += [Tokens([token], decoded), *self._record(self.parser.feed(self.text.feed([token])))]
+            if self.parser.after_block and not self._request.stop:  # Stop strings make the text lag behind the ids.
+                self._tokens_by_call_count.setdefault(len(self._calls), len(self.text.ids))
         return events
+
+    def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
+        """Return the ids that stand for `message` in later prompts. A stop token replaces a surplus tool call."""
+        end = self._tokens_by_call_count.get(len(self._calls))
+        if self.parser.stopped and end and not self._content:
+            return [*self.text.ids[:end], *stop_ids[:1]]
+        return self.text.ids
 
     def finish(self) -> list[Delta]:
         """Return the events of the text that is still buffered when generation ends."""

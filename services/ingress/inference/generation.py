@@ -215,9 +215,8 @@ class Generation:
         if chat is None or chat.ids is not choice.prompt.ids:  # The worker saw other ids, such as truncated ones.
             return None
         scope = CacheScope(self._tenant.id, self.model.name)
-        return await cache_turn(
-            self.model.tokenizer, self._api.token_cache, scope, chat, output.message, output.text.ids
-        )
+        ids = output.turn_ids(self.model.tokenizer.chat_stop_ids)
+        return await cache_turn(self.model.tokenizer, self._api.token_cache, scope, chat, output.message, ids)
 
     async def _emit(self, choice: _Choice, events: Sequence[Event]) -> None:
         if self._on_event is not None:

@@ -39,11 +39,13 @@ class OutputParser:
     Attributes:
         streaming: Set this before the first text if the client sees the deltas as they are produced.
         stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
+        after_block: Whether the text so far ends with a complete block, apart from whitespace.
     """
 
     def __init__(self, plan: OutputPlan) -> None:
         self.streaming = False
         self.stopped = False
+        self.after_block = False
         self._plan = plan
         self._format = plan.call_format
         self._scanner = Scanner()
@@ -105,7 +107,9 @@ class OutputParser:
                     self._emit_text("".join(scanner.consumed))
                 return
             self._release_calls()
+            self.after_block = True
             yield from scanner.skip_whitespace()
+            self.after_block = False
 
     def _read_block(self, marked: bool) -> Reading[None]:
         scanner, end_marker = self._scanner, self._format.end_marker

@@ -74,6 +74,11 @@ async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, ob
         (choice,) = (await harness.chat(tools=TOOLS, **fields)).json()["choices"]
         message = choice["message"]
         assert (choice["finish_reason"], message["content"], len(message["tool_calls"])) == ("tool_calls", None, 1)
+        result = {"role": "tool", "tool_call_id": message["tool_calls"][0]["id"], "content": "1"}
+        await harness.chat(tools=TOOLS, messages=[{"role": "user", "content": "hi"}, message, result], **fields)
+        first, second = harness.router.calls
+        history = first.prompt + ids(HERMES_CALL)
+        assert second.prompt[: len(history)] == history
         await harness.wait_idle()
 
 
