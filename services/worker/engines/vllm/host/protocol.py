@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import hashlib
 import pickle
+import socket
 import struct
 from array import array
 from collections.abc import Mapping, Sequence
@@ -338,3 +339,18 @@ def _read_exactly(stream: BinaryIO, size: int) -> bytes:
     if len(data) < size:
         raise EOFError("the connection was closed")
     return data
+
+
+class Channel:
+    """Blocking messages on a socket. One thread may send while another receives."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self._reader = connection.makefile("rb")
+
+    def send(self, message: object) -> None:
+        self.socket.sendall(encode(message))
+
+    def receive(self) -> Any:
+        """Wait for the next message, or raise `EOFError` if the other side has closed the connection."""
+        return read_message(self._reader)
