@@ -175,6 +175,7 @@ CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.Q
 UNANSWERED_LOSS_WEIGHT = 0.5
 
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
+_MAX_OFFER_TIMEOUT_FACTOR = 8
 
 
 class RouterMachine:
@@ -479,6 +480,8 @@ class RouterMachine:
         state = self._find_by_attempt(event, event.assignment)
         if state is not None and self._begin_or_fence(state, Trigger.OFFER_TIMEOUT, event):
             # The worker is probably overloaded, so treat the timeout like a decline for lack of capacity.
+            # Without backoff, a worker that is slower than the timeout would only ever process cancelled offers.
+            state.offer_timeout_factor = min(2 * state.offer_timeout_factor, _MAX_OFFER_TIMEOUT_FACTOR)
             detail = "offer not answered in time"
             self._end_attempt(
                 state, Outcome.TIMED_OUT, detail, cancel=True, count_failure=False, out_of_capacity=True, avoid=True
@@ -671,7 +674,7 @@ class RouterMachine:
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate),
-            SetTimer(timer, self.knobs.offer_timeout_ms),
+            SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
             SendOffer(candidate.worker, offer),
         ]
 

@@ -89,6 +89,7 @@ class RequestState:
     generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0
     failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
+    offer_timeout_factor: int = 1  # Doubles with each offer that times out.
     worker_losses: int = 0
     weighted_losses: float = 0.0  # Worker losses, with unanswered offers counted at a lower weight.
     avoid: tuple[str, ...] = ()  # Workers that recently failed this request.

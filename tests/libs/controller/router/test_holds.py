@@ -133,6 +133,18 @@ def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:
         assert [type(effect) for effect in driver.feed(events.ReplyReceived("a", reply))] == [effects.SendCancel]
 
 
+def test_offer_timeout_backs_off_so_that_a_slow_worker_can_answer() -> None:
+    driver = Driver()
+    submit_all(driver, "r")
+    timeouts_ms = []
+    for _ in range(6):
+        deliver_plan(driver, "r", "a")
+        timeouts_ms.append(driver.last(effects.SetTimer).after_ms)
+        driver.feed(events.OfferTimedOut(driver.offer.assignment))
+        driver.feed(events.CapacityFreed(1))
+    assert [timeout / driver.machine.knobs.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
+
+
 # --- Shared prefills ---
 
 
