@@ -34,7 +34,8 @@ class WorkerSettings(ServiceSettings):
     heartbeat_s: float = Field(1.0, ge=0.01, le=60, description="Seconds between heartbeats to each router")
 
     engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(
-        "native", description="Inference engine: native (built in, on PyTorch), vllm, or echo, which only repeats the prompt"
+        "native",
+        description="Inference engine: native (built in, on PyTorch), vllm, or echo, which only repeats the prompt",
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",

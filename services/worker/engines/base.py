@@ -57,6 +57,8 @@ from libs.controller.protocol import (
 )
 from libs.paging.ranges import CheckpointRange as CheckpointRange
 
+MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
+
 # --- Description and statistics ---
 
 

@@ -13,13 +13,13 @@ from libs.controller.catalog_facts import Model
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from services.worker.engines.base import EngineInfo, catalog_groups
+from services.worker.engines.grammar import load_grammar_tokenizer
 from services.worker.engines.native.attention.kv_cache import KVCache, split_budget
 from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from services.worker.engines.native.engine import NativeEngine
 from services.worker.engines.native.malloc import limit_arenas
 from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
-from services.worker.engines.native.runtime.grammar import load_grammar_tokenizer
 from services.worker.models.content import template_hash
 from services.worker.models.errors import ModelError
 from services.worker.models.source import resolve

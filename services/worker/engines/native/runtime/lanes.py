@@ -7,8 +7,8 @@ from torch import Tensor
 
 from libs.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason
 from services.worker.engines.base import EngineEvent, JobEnded, TokensGenerated
+from services.worker.engines.grammar import Grammar
 from services.worker.engines.native.attention.step import Span
-from services.worker.engines.native.runtime.grammar import Grammar
 from services.worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
 from services.worker.engines.native.runtime.sampling import Sampler
 from services.worker.engines.paged.job import Job
@@ -89,7 +89,7 @@ class Lane:
     def _allowed_tokens(self, vocab: int) -> Tensor | None:
         """Return the bool `[vocab]` mask of the next token, or None. `min_tokens` yields if it would leave no token."""
         request = self.job.request
-        allowed = self.grammar.mask.result() if self.grammar else None
+        allowed = torch.from_numpy(self.grammar.mask.result()) if self.grammar else None
         if len(self.tokens) - request.output_start >= request.sampling.min_tokens:
             return allowed
         continuing = torch.ones(vocab, dtype=torch.bool) if allowed is None else allowed.clone()

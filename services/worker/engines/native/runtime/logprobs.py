@@ -8,15 +8,15 @@ import torch
 from torch import Tensor
 
 from libs.controller.protocol import PromptLogprobs, TokenLogprobs
+from services.worker.engines.base import MIN_LOGPROB
 from services.worker.engines.native.runtime.sampling import top_k_mask
 
-_MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
 _BLOCK_ROWS = 64  # Prompt positions whose logits exist at once: 64 MiB for a vocabulary of 262,144.
 
 
 def token_logprobs(logits: Tensor, token: int, alternatives: int) -> TokenLogprobs:
     """Score a sampled token and the most likely `alternatives` from `[vocab]` logits. The lowest id wins a tie."""
-    logprobs = logits.double().log_softmax(0).clamp_(min=_MIN_LOGPROB)
+    logprobs = logits.double().log_softmax(0).clamp_(min=MIN_LOGPROB)
     if not alternatives:
         return TokenLogprobs(float(logprobs[token]))
     ids = torch.nonzero(top_k_mask(logprobs, alternatives)).flatten()
@@ -40,7 +40,7 @@ class PromptScorer:
         targets = self._prompt[first : first + len(hidden)]
         for row in range(0, len(targets), _BLOCK_ROWS):
             ids = torch.tensor(targets[row : row + _BLOCK_ROWS], device=hidden.device)
-            logprobs = to_logits(hidden[row : row + len(ids)]).log_softmax(1).clamp_(min=_MIN_LOGPROB)
+            logprobs = to_logits(hidden[row : row + len(ids)]).log_softmax(1).clamp_(min=MIN_LOGPROB)
             top = logprobs.topk(self._alternatives)
             self._logprobs += logprobs.gather(1, ids[:, None]).flatten().tolist()
             self._top_ids += top.indices.flatten().tolist()

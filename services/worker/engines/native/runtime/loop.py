@@ -25,7 +25,7 @@ import torch
 from llguidance import LLTokenizer
 from torch import Tensor
 
-from libs.controller.protocol import MAX_PROMPT_LOGPROBS, AssignmentId
+from libs.controller.protocol import AssignmentId
 from services.worker.engines.base import (
     EngineEvent,
     EventSink,
@@ -35,22 +35,21 @@ from services.worker.engines.base import (
     PrefillFinished,
     PrefillProgress,
 )
+from services.worker.engines.grammar import MASK_WAIT_S, Grammar, validate_grammar
 from services.worker.engines.native.attention.backend import StepState
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.attention.step import PageTables, Span, build_step, first_page
 from services.worker.engines.native.model.load import LoadedModel
 from services.worker.engines.native.runtime.costs import Backlog, StepCosts
 from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
-from services.worker.engines.native.runtime.grammar import Grammar, validate_grammar
 from services.worker.engines.native.runtime.health import check_device
 from services.worker.engines.native.runtime.lanes import Lane
-from services.worker.engines.native.runtime.sampling import Sampler, validate_sampling
+from services.worker.engines.native.runtime.sampling import Sampler
 from services.worker.engines.paged.job import Job
 from services.worker.engines.paged.scheduler import Batch, BatchLimits, schedule, steps_until_free_lane
+from services.worker.engines.validation import validate_prompt_logprobs, validate_sampling
 
 _log = logging.getLogger(__name__)
-
-_MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
 
 
 class DeviceLoop:
@@ -203,8 +202,7 @@ class DeviceLoop:
             if group.window is None and mapped < needed:
                 raise JobRejectedError(f"group {group.name} has {mapped} of the {needed} pages the job needs")
         validate_sampling(request.sampling, vocab)
-        if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
-            raise InvalidJobError(f"{values} prompt logprobs were requested; ask for at most {MAX_PROMPT_LOGPROBS}")
+        validate_prompt_logprobs(request)
         if request.sampling.grammar:
             validate_grammar(request, self._tokenizer)
 
@@ -260,7 +258,7 @@ class DeviceLoop:
 
     def _next_batch(self) -> Batch:
         if masks := [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]:
-            wait(masks, _MASK_WAIT_S)
+            wait(masks, MASK_WAIT_S)
         return schedule([lane.view() for lane in self._lanes.values() if lane.ready], (), self._limits)
 
     def _fill_lanes(self) -> list[JobEnded]:

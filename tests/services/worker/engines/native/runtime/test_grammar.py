@@ -13,7 +13,7 @@ from llguidance import LLMatcher, LLTokenizer
 
 from libs.controller.protocol import Sampling
 from services.worker.engines.base import InvalidJobError
-from services.worker.engines.native.runtime.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
+from services.worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
 from tests.services.worker.engines.native.harness import TIMEOUT_S, Harness, ModelPair
 
 ANY_TEXT = Sampling(grammar="start: /.*/")
@@ -49,7 +49,7 @@ def test_the_mask_fits_the_logits_and_the_stop_tokens(harness: Harness, tokenize
     with ThreadPoolExecutor(1) as executor:
         mask = Grammar(request, tokenizer, vocab, executor).mask.result()
     assert len(mask) == vocab and mask[499] and not mask[512:].any()
-    assert mask[:6].nonzero().flatten().tolist() == [4, 5]
+    assert mask[:6].nonzero()[0].tolist() == [4, 5]
 
 
 @pytest.mark.parametrize(("grammar", "compiles"), [("start: /(/", False), ('start: /[01]/ loop\nloop: "a" loop', True)])

@@ -15,7 +15,8 @@ from libs.controller.protocol import Sampling
 from services.worker.engines.base import InvalidJobError
 from services.worker.engines.native.runtime.errors import NotFiniteError
 from services.worker.engines.native.runtime.philox import uniform
-from services.worker.engines.native.runtime.sampling import Sampler, inverse_cdf, validate_sampling
+from services.worker.engines.native.runtime.sampling import Sampler, inverse_cdf
+from services.worker.engines.validation import validate_sampling
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 Row = npt.NDArray[np.float64]

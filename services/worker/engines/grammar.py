@@ -1,7 +1,7 @@
 """Constrain sampling to a grammar with llguidance.
 
 llguidance limits the work to compile a grammar and to compute each token mask, but a hostile grammar can still take a
-second to reach those limits. Both therefore run on a thread pool, and the step loop skips a job whose mask is late.
+second to reach those limits. Both therefore run on a thread pool, and an engine skips a job whose mask is late.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from concurrent.futures import Executor, Future
 from pathlib import Path
 
 import numpy as np
-import torch
+import numpy.typing as npt
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
-from torch import Tensor
 
 from libs.controller.protocol import GenerationRequest
 from libs.service.logs import get_logger
 from services.worker.engines.base import InvalidJobError
 
 MAX_GRAMMAR_CHARS = 1 << 20
+MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
+
+Mask = npt.NDArray[np.bool_]
 
 log = get_logger(__name__)
 
@@ -58,7 +60,7 @@ class Grammar:
         executor: Runs the work.
 
     Attributes:
-        mask: The tokens that may come next, as a bool `[vocab]` tensor on the CPU, or an `InvalidJobError`.
+        mask: The tokens that may come next, as a bool `[vocab]` array, or an `InvalidJobError`.
     """
 
     _matcher: LLMatcher
@@ -68,20 +70,20 @@ class Grammar:
         self._vocab = vocab
         self._executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
-        self.mask: Future[Tensor] = executor.submit(self._compile, request)
+        self.mask: Future[Mask] = executor.submit(self._compile, request)
 
     def advance(self, token: int) -> None:
         """Consume a token that the current mask allows, and start computing the next mask."""
         self.mask = self._executor.submit(self._mask_after, (token,))
 
-    def _compile(self, request: GenerationRequest) -> Tensor:
+    def _compile(self, request: GenerationRequest) -> Mask:
         limits = LLParserLimits(verbose_errors=False)
         self._matcher = LLMatcher(self._tokenizer, request.sampling.grammar, log_level=0, limits=limits)
         if self._matcher.is_error():  # llguidance's messages quote the grammar, which must not reach logs or traces.
             raise InvalidJobError("the grammar is invalid or too complex to compile; correct or simplify it")
         return self._mask_after(request.tokens[request.output_start :])
 
-    def _mask_after(self, tokens: Sequence[int]) -> Tensor:
+    def _mask_after(self, tokens: Sequence[int]) -> Mask:
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             self._matcher.consume_token(token)
         bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
@@ -94,4 +96,4 @@ class Grammar:
         allowed = allowed[: self._vocab]
         if self._matcher.is_error() or not allowed.any():
             raise InvalidJobError("the grammar allows no next token, or is too complex to evaluate; simplify it")
-        return torch.from_numpy(allowed)
+        return allowed
