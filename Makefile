@@ -40,13 +40,13 @@ demo: $(VENV)/.runtime  ## Show a conversation surviving killed workers.
 unexport PYTHONDONTWRITEBYTECODE
 
 test: setup  ## Run the unit tests and the end-to-end core on real etcd and MinIO.
-	@$(PYTEST) -m "not slow" $(ARGS)
+	@$(PYTEST) -m "not slow and not vllm" $(ARGS)
 
 test-slow: setup  ## Run only the slow fault suites.
-	@$(PYTEST) -m slow $(ARGS)
+	@$(PYTEST) -m "slow and not vllm" $(ARGS)
 
-test-full: setup  ## Run all tests (ARGS=--soak for their full sizes).
-	@$(PYTEST) $(ARGS)
+test-full: setup  ## Run both of these (ARGS=--soak for their full sizes).
+	@$(PYTEST) -m "not vllm" $(ARGS)
 
 .venv-clients/.installed: tests/clients/requirements.txt
 	@echo "setting up $(@D) (once; a few minutes)"
@@ -66,10 +66,10 @@ $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 .venv-worker: MORE_EXTRAS := ,catalog
 
 $(addprefix test-,$(SERVICES)): test-%: .venv-%
-	@.venv-$*/bin/python -m pytest $(ARGS) tests/services/$*
+	@.venv-$*/bin/python -m pytest -m "not vllm" $(ARGS) tests/services/$*
 
 test-%: setup
-	@$(BIN)/python -m pytest $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
+	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
 
 bench: setup  ## Run one benchmark (NAME=...); without NAME, list them.
 	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")

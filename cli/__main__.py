@@ -140,7 +140,7 @@ def up(
         device=device,
         threads=threads,
         port=up_command.default_port() if port is None else port,
-        echo=echo,
+        engine="echo" if echo else "native",
         chat_templates=tuple(chat_template or ()),
         otlp_endpoint=otlp,
         ingress_settings=ingress_settings,

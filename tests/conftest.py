@@ -12,6 +12,7 @@ import os
 # This must be set before gRPC is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
+import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
@@ -37,8 +38,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--soak"):
-        for item in items:
+    from tests.support.engines import VLLM_PYTHON
+
+    for item in items:
+        if item.get_closest_marker("vllm"):
+            item.add_marker(pytest.mark.timeout(900))
+            if not shutil.which(VLLM_PYTHON):
+                item.add_marker(pytest.mark.skip("unsupported here: vLLM is not installed; run `make test-vllm`"))
+        if config.getoption("--soak"):
             item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)
 
 

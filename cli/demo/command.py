@@ -67,7 +67,7 @@ def run(*, model: str, device: str, echo: bool, threads: int | None, report_dir:
                 models=(model,),
                 device=device,
                 threads=threads,
-                echo=echo,
+                engine="echo" if echo else "native",
                 # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
                 worker_settings=ECHO_WORKER_SETTINGS if echo else {"dtype": "float32"},
             )
@@ -102,7 +102,7 @@ async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
         (model,) = cluster.model_folders
         async with httpx.AsyncClient() as http, aclosing(AdminClient(cluster, model)) as admin:
             api = ApiClient(cluster.base_url, model, http)
-            if spec.echo:
+            if spec.engine == "echo":
                 return await run_echo_scenario(cluster, api, admin, timeline.narrate)
             return await Scenario(cluster, api, admin, timeline.narrate).run()
 

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Literal
 
 import grpc.aio
 from prometheus_client.parser import text_string_to_metric_families
@@ -27,6 +28,8 @@ from cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from cli.embedded.services import ServiceAddress, service_spec
 from cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
+
+EngineName = Literal["native", "vllm", "echo"]
 
 START_ERRORS = (
     BinaryNotFoundError,
@@ -56,7 +59,7 @@ class ClusterSpec:
         device: `auto`, `cpu`, `cuda` or `cuda:N`.
         threads: Compute threads per worker. None divides the available cores equally.
         port: Port of the HTTP API. 0 chooses a free one.
-        echo: Use the echo engine, which needs no weights, and ignore `models`.
+        engine: The workers' engine. The echo engine needs no weights and ignores `models`.
         model_cache: Folder for converted models.
         otlp_endpoint: URL of a trace collector.
         chat_templates: NAME=FILE overrides for the ingress.
@@ -73,7 +76,7 @@ class ClusterSpec:
     device: str = "auto"
     threads: int | None = None
     port: int = 0
-    echo: bool = False
+    engine: EngineName = "native"
     model_cache: Path = field(default_factory=default_cache)
     otlp_endpoint: str | None = None
     chat_templates: tuple[str, ...] = ()
@@ -188,13 +191,13 @@ class Cluster:
         self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
         self.s3_server = MinioServer.in_dir(spec.state / "s3")
         # The ingress needs a tokenizer even for echo workers, and borrows the tiny model's.
-        models = {"echo": "tiny"} if spec.echo else {served_name(model): model for model in spec.models}
+        models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(model): model for model in spec.models}
         try:
             async with asyncio.TaskGroup() as tasks:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
                 s3 = tasks.create_task(self._supervisor.start(self.s3_server.spec(restart=spec.restart)))
                 folders = {
-                    name: tasks.create_task(prepare(model, spec.model_cache, self._progress))
+                    name: tasks.create_task(prepare(model, spec.model_cache, self._progress, spec.engine))
                     for name, model in models.items()
                 }
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
@@ -207,14 +210,13 @@ class Cluster:
         chunk_dir = spec.state / "workers" / name
         settings = {
             "worker_id": name,
+            "engine": spec.engine,
             "served_model_name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             **self.s3_server.service_settings,
         }
-        if spec.echo:
-            settings["engine"] = "echo"
-        else:
+        if spec.engine != "echo":
             num_workers = spec.workers * len(self.model_folders)
             gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
             settings |= {

@@ -41,18 +41,18 @@ def served_name(model: str) -> str:
     return model
 
 
-async def prepare(model: str, cache: Path, progress: Progress) -> Path:
+async def prepare(model: str, cache: Path, progress: Progress, engine: str = "native") -> Path:
     """Return a Hugging Face model folder for `model`, downloading or converting it if necessary.
 
     The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
-    out of this process.
+    out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.
 
     Raises:
         ModelUnavailableError: If the child process fails or times out.
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-m", "services.worker.prepare", "--model", model, "--cache-dir", str(cache)),
+        *("-m", "services.worker.prepare", "--model", model, "--cache-dir", str(cache), "--engine", engine),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

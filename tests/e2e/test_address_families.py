@@ -24,7 +24,7 @@ def covers_both_families(pool: pool_pb2.PoolStatus) -> bool:
 
 @pytest.mark.slow
 async def test_lost_family_is_reported_and_refilled_and_alters_no_stream() -> None:
-    async with deploy(echo=True, workers=1, sink=print_log) as deployment, Supervisor(print_log) as supervisor:
+    async with deploy(engine="echo", workers=1, sink=print_log) as deployment, Supervisor(print_log) as supervisor:
         port, metrics_port = free_ports(2)
         settings = {
             "worker_id": "ipv6-worker",

@@ -85,7 +85,7 @@ async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(
     async with (
         Supervisor() as supervisor,
         deploy(
-            echo=True, workers=workers, worker_settings={"echo_decode_ms": "50"}, restart=False, sink=print_log
+            engine="echo", workers=workers, worker_settings={"echo_decode_ms": "50"}, restart=False, sink=print_log
         ) as deployment,
         etcd_client(deployment.cluster.etcd_server.endpoint) as etcd,
         asyncio.TaskGroup() as streams,

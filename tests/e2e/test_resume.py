@@ -69,7 +69,7 @@ async def test_prompt_that_crashes_two_workers_is_quarantined(soak: bool) -> Non
     prefix, trigger, fields = random_prompt(300, seed=55), [401, 17, 402, 18, 403], {"max_tokens": 8}
     settings = {"crash_on": ",".join(map(str, trigger)), "kv_cache_bytes": "64MiB"}
     async with deploy(
-        "tiny", echo=not soak, workers=3, worker_settings=settings, restart=False, sink=print_log
+        "tiny", engine="native" if soak else "echo", workers=3, worker_settings=settings, restart=False, sink=print_log
     ) as deployment:
         failed = await record_stream(deployment, prefix + trigger, fields)
         assert failed.status == 500 and failed.request_id and failed.request_id in failed.errors[0]

@@ -15,8 +15,9 @@ import httpx
 from cli.demo.admin_client import AdminClient, describe
 from cli.demo.api_client import ApiClient
 from cli.embedded.children import Sink
-from cli.embedded.cluster import Cluster, ClusterSpec, run_cluster
+from cli.embedded.cluster import Cluster, ClusterSpec, EngineName, run_cluster
 from cli.embedded.models import DEMO_MODEL
+from tests.support.engines import DEVICE, vllm_settings
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 
 RELAXED_WORKER_SETTINGS = {"kv_cache_bytes": "256MiB", "restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
@@ -87,7 +88,7 @@ async def deploy(
     model: str = DEMO_MODEL,
     *,
     state: Path | None = None,
-    echo: bool = False,
+    engine: EngineName = "native",
     workers: int = 2,
     routers: int = 1,
     threads: int | None = None,
@@ -97,7 +98,8 @@ async def deploy(
     restart: bool = True,
     sink: Sink | None = None,
 ) -> AsyncIterator[Deployment]:
-    """Run a cluster on the CPU. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder."""
+    """Run a cluster on `DEVICE`. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder."""
+    engine_settings = vllm_settings() if engine == "vllm" else {"dtype": "float32"}
     with tempfile.TemporaryDirectory(prefix="segue-test-") as scratch:
         async with otlp_receiver() as spans:
             spec = ClusterSpec(
@@ -105,11 +107,11 @@ async def deploy(
                 models=(model,),
                 workers=workers,
                 routers=routers,
-                device="cpu",
+                device=DEVICE,
                 threads=threads,
-                echo=echo,
+                engine=engine,
                 otlp_endpoint=spans.endpoint,
-                worker_settings=worker_settings or {},
+                worker_settings={**engine_settings, **(worker_settings or {})},
                 router_settings=router_settings or {},
                 ingress_settings=ingress_settings or {},
                 restart=restart,

@@ -1,0 +1,31 @@
+"""The device and the vLLM interpreter that tests use. `make test-gpu` changes both through the environment."""
+
+from __future__ import annotations
+
+import os
+
+from tests.support.paths import REPO_ROOT
+
+DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
+"""`cpu` or `cuda`. Tests run in float32 on both, because they compare tokens exactly."""
+
+VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
+"""The interpreter that has vLLM. Tests marked `vllm` are reported as unsupported if it does not exist."""
+
+VLLM_BLOCK_SIZE = 32
+"""The smallest block size that vLLM supports on both devices."""
+
+
+def vllm_settings(arguments: str = "") -> dict[str, str]:
+    """Return the worker settings for a small vLLM engine, with further vLLM `arguments`."""
+    # Compiling takes minutes on a CPU. On a GPU, CUDA graphs are part of what the tests must cover.
+    eager = "--enforce-eager" if DEVICE == "cpu" else ""
+    return {
+        "engine": "vllm",
+        "vllm_python": VLLM_PYTHON,
+        "vllm_args": f"{eager} {arguments}".strip(),
+        "device": DEVICE,
+        "dtype": "float32",
+        "page_size": str(VLLM_BLOCK_SIZE),
+        "kv_cache_bytes": "512MiB",
+    }
