@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import traceback
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -33,6 +33,29 @@ def spawn(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     _running.add(task)
     task.add_done_callback(_on_task_done)
     return task
+
+
+async def run_to_completion(work: Awaitable[T], on_cancel: Callable[[], None] | None = None) -> T:
+    """Await `work`, and postpone the caller's cancellation until it has ended.
+
+    A thread cannot be interrupted, so a cancelled caller must not free the buffers that the thread still uses.
+
+    Args:
+        work: An operation that ends in bounded time.
+        on_cancel: Called if the caller is cancelled, to ask the operation to end early.
+    """
+    future = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        if on_cancel is not None:
+            on_cancel()
+        while not future.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([future])
+        # The outcome no longer matters, but asyncio would report an unretrieved error as a crash.
+        future.exception()
+        raise
 
 
 def report_crash(message: str, error: BaseException) -> None:

@@ -183,7 +183,7 @@ class Admission:
         """
         chain = [node for node in request.chain if node.chunk.end < len(request.tokens)]
         cached_tokens = match.end if match else 0
-        if not chain or chain[-1].chunk.end <= cached_tokens or not _chain_matches(chain, request.tokens):
+        if not chain or chain[-1].chunk.end <= cached_tokens or not chain_matches(chain, request.tokens):
             return match, ()
         start = self._sizes.chunk_start(cached_tokens)
         chunks = tuple(node for node in chain if node.chunk.start >= start)
@@ -334,7 +334,7 @@ def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
     return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
-def _chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
+def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
     """Return whether the chunks are consecutive and their hashes match the prompt."""
     position, parent = chain[0].chunk.start, chain[0].chunk.parent
     for node in chain:

@@ -85,6 +85,13 @@ class _WorkerCollector(Collector):
             "Loads and steps that finished after their pages were released",
             stats.late_events,
         )
+        yield CounterMetricFamily(
+            "segue_worker_preemptions", "Requests that the engine preempted; this should stay 0", stats.preemptions
+        )
+        if stats.prefilled_tokens is not None:
+            yield CounterMetricFamily(
+                "segue_worker_prefilled_tokens", "Prompt tokens that vLLM's scheduler has run", stats.prefilled_tokens
+            )
 
 
 def _labelled_counter(name: str, help_text: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:

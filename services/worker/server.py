@@ -40,7 +40,10 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         log.warning("test hook enabled: prompts with this sequence kill the process", crash_on=settings.crash_on)
     catalog = open_channel(settings.catalog, service.transport)
     service.on_close("catalog channel", partial(catalog.close, None))
-    engine = await _create_engine(settings)
+    engine = await _create_engine(settings, service)
+    if settings.engine == "vllm" and "max_requests" not in settings.model_fields_set:
+        # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
+        settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
     storage = await _open_storage(settings, service, engine, catalog)
     registration = Registration(catalog, settings.catalog, settings.worker_id or socket.gethostname())
     mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
@@ -65,9 +68,15 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     )
 
 
-async def _create_engine(settings: WorkerSettings) -> Engine:
+async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
     if settings.engine == "echo":
         return EchoEngine(settings)
+    if settings.engine == "vllm":
+        from services.worker.engines.vllm.factory import load_vllm_engine
+
+        engine = await load_vllm_engine(settings)
+        service.on_close("vLLM", engine.aclose)  # Startup may fail before the worker takes over the engine.
+        return engine
     # Imported here so that other engines run without PyTorch.
     from services.worker.engines.native.factory import load_native_engine
 

@@ -60,7 +60,7 @@ class WorkerSettings(ServiceSettings):
         "", description="Python interpreter of the environment that has vLLM; unset: the worker's own"
     )
     vllm_args: Annotated[str, VLLM] = Field(
-        "", description="Engine arguments of `vllm serve`, quoted as in a shell, such as '--tensor-parallel-size 2'"
+        "", description="Engine arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
     )
     vllm_timeout_s: Annotated[float, VLLM] = Field(
         120.0, ge=1, le=3_600, description="Seconds that a started vLLM may be unresponsive before the worker exits"
@@ -76,7 +76,10 @@ class WorkerSettings(ServiceSettings):
         512, ge=2, le=65_536, description="Maximum tokens in one step, over all lanes"
     )
     max_requests: Annotated[int, BATCHING] = Field(
-        64, ge=1, le=4_096, description="Maximum running and queued requests; further offers are declined"
+        64,
+        ge=1,
+        le=4_096,
+        description="Maximum running and queued requests; on vLLM, the default is at least twice the lanes",
     )
 
     kv_cache_bytes: Annotated[ByteSize | None, KV_CACHE] = Field(
@@ -157,6 +160,11 @@ class WorkerSettings(ServiceSettings):
     crash_on: Annotated[tuple[int, ...], TEST_ONLY] = Field(
         (), description="Fault injection: a prompt that contains this token sequence kills the process"
     )
+
+    @property
+    def model_name(self) -> str:
+        """The model's name in the API."""
+        return self.served_model_name or Path(self.model).name.removesuffix(".gguf")
 
     @field_validator("page_size", mode="before")
     @classmethod

@@ -4,6 +4,8 @@
 - `native` runs Hugging Face models with PyTorch.
 - `echo` runs no model. It repeats the prompt at a configured speed, for demos and tests.
 - `paged` holds what those two share: admission and prefix caching on `libs.paging`, and the batch scheduler.
+- `vllm` runs vLLM in a child process.
+- `costs` turns measured step times into the predictions that routers use.
 - `grammar` and `validation` make every engine follow the same grammars and reject the same sampling parameters.
 
 To add an engine, implement `base.Engine` in a new folder, add it to the `engine` setting and server.py, and list

@@ -100,12 +100,16 @@ class EngineStats:
         evicted_pages: Pages evicted since startup, by reason.
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
         late_events: Loads and steps that were ignored because they finished after their pages were released.
+        preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
+        prefilled_tokens: Prompt tokens computed since startup by the count of an external scheduler, if there is one.
     """
 
     pages: Mapping[str, Pages]
     evicted_pages: Mapping[str, int]
     coalesced_jobs: int = 0
     late_events: int = 0
+    preemptions: int = 0
+    prefilled_tokens: int | None = None
 
     @property
     def largest_group(self) -> Pages:

@@ -27,11 +27,12 @@ from libs.continuation.keys import ObjectKey, parse_key
 from libs.continuation.objects import open_by_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.service.logs import get_logger
+from libs.supervision import run_to_completion
 from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogError, ChunkId
 from services.worker.kv_transfer.metrics import PlacementCounts
 from services.worker.kv_transfer.retry import RetryDelay
 from services.worker.kv_transfer.settings import PromoterSettings
-from services.worker.kv_transfer.threads import background_executor, run_to_completion
+from services.worker.kv_transfer.threads import background_executor
 from services.worker.kv_transfer.tiers.tier_set import TierSet
 
 log = get_logger(__name__)

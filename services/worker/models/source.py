@@ -11,9 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from libs.service.logs import get_logger
 from services.worker.models.errors import ModelFilesError, ModelMissingError
 from services.worker.models.gguf_convert import Progress, convert_gguf
 from services.worker.models.tiny import write_tiny
+
+log = get_logger(__name__)
 
 BUILT_IN = ("tiny",)
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
@@ -54,6 +57,20 @@ def resolve(
         f"model {model!r}: {problem}",
         f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, a model folder or a .gguf file",
     )
+
+
+def progress_logger() -> Progress:
+    """Return a progress callback that logs each stage in steps of 10%."""
+    last_logged = ("", 0)
+
+    def log_progress(stage: str, fraction: float) -> None:
+        nonlocal last_logged
+        percent = int(fraction * 10) * 10
+        if (stage, percent) != last_logged:
+            last_logged = (stage, percent)
+            log.info("preparing the model", stage=stage, percent=percent)
+
+    return log_progress
 
 
 def _check_folder(folder: Path) -> Path:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections.abc import Sequence
 
 from llguidance import LLTokenizer
@@ -17,20 +16,16 @@ from libs.continuation.objects import ObjectView
 from libs.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from libs.paging.tables import GroupPages
 from services.worker.engines.base import EngineEvent, EngineInfo, GroupKV, JobEnded, RangeCompleted
+from services.worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.device import explain_cuda_errors
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.costs import has_converged
 from services.worker.engines.native.runtime.loop import DeviceLoop
 from services.worker.engines.native.upload import Uploader
 from services.worker.engines.paged.engine import PagedEngine
 from services.worker.engines.paged.job import Job
 from services.worker.engines.paged.scheduler import BatchLimits
 
-_WARMUP_LONG_PROMPT = 300
-_WARMUP_SHORT_PROMPT = 16
-_WARMUP_NEW_TOKENS = 6
-_WARMUP_PREFILL_BUDGET_S = 8.0
 _WARMUP_TIMEOUT_S = 300.0
 
 
@@ -115,23 +110,11 @@ class NativeEngine(PagedEngine):
         with explain_cuda_errors(self.kv.device):
             async with asyncio.timeout(_WARMUP_TIMEOUT_S):
                 await self._uploader.probe()
-                await self._measure_steps()
+                capacity_tokens = min(self.kv.pages.values()) * self._info.page_size
+                await measure_steps(
+                    self._run_dummy_batch, self._info.lanes, capacity_tokens, self._info.model.max_context
+                )
         self.loop.finish_warm_up()
-
-    async def _measure_steps(self) -> None:
-        lanes = self._info.lanes
-        capacity_tokens = min(self.kv.pages.values()) * self._info.page_size
-        max_prompt = self._info.model.max_context - _WARMUP_NEW_TOKENS
-        long_prompt = min(_WARMUP_LONG_PROMPT, capacity_tokens // 2, max_prompt)
-        short_prompt = min(_WARMUP_SHORT_PROMPT, capacity_tokens // (4 * lanes), max_prompt)
-        durations: list[float] = []
-        while long_prompt > 1 and not has_converged(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
-            started = time.monotonic()
-            await self._run_dummy_batch(1, long_prompt)
-            durations.append(time.monotonic() - started)
-        if short_prompt > 0 and lanes > 1:
-            for _ in range(2):  # The first run includes compilation.
-                await self._run_dummy_batch(lanes, short_prompt)
 
     async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
         ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
@@ -152,7 +135,7 @@ class NativeEngine(PagedEngine):
             salt = secrets.token_hex(32)  # Separate tenants cannot share a prefix.
             self.reserve(
                 assignment,
-                GenerationRequest("warm-up", "", prompt, prompt_tokens, _WARMUP_NEW_TOKENS, tenant_salt=salt),
+                GenerationRequest("warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt),
             )
         for assignment in assignments:
             self.submit(assignment)

@@ -22,7 +22,7 @@ from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
 from services.worker.models.content import template_hash
 from services.worker.models.errors import ModelError
-from services.worker.models.source import resolve
+from services.worker.models.source import progress_logger, resolve
 from services.worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -51,7 +51,7 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
     with explain_cuda_errors(model.device):
         kv = _allocate_kv_cache(settings, model)
         context = _max_context(settings, model, kv)
-        name = settings.served_model_name or Path(settings.model).name.removesuffix(".gguf")
+        name = settings.model_name
         log.info("model loaded", model=name, device=str(model.device), context=context, kv_cache_bytes=kv.bytes)
         info = EngineInfo(
             _catalog_model(model, folder, context),
@@ -67,17 +67,8 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
 
 
 def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
-    last_logged = ("", 0)
-
-    def log_progress(stage: str, fraction: float) -> None:
-        nonlocal last_logged
-        percent = int(fraction * 10) * 10
-        if (stage, percent) != last_logged:
-            last_logged = (stage, percent)
-            log.info("preparing the model", stage=stage, percent=percent)
-
     device = resolve_device(settings.device)
-    folder = resolve(settings.model, settings.cache_dir.expanduser(), log_progress, require_family)
+    folder = resolve(settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family)
     with explain_cuda_errors(device):
         return folder, load(folder, settings.device, settings.dtype)
 

@@ -1,1 +1,15 @@
-"""The vLLM engine. `host` runs in vLLM's environment and imports this file, so it must import nothing."""
+"""The vLLM engine: the worker's side, which imports neither vLLM nor PyTorch, and the `host` process that runs vLLM.
+
+`factory` starts the host and builds `engine.VllmEngine`, which implements the engine interface from these parts:
+
+    process      Starts and stops the host.
+    connection   Exchanges messages with it, and detects that it has died or hangs.
+    staging      Copies KV cache to and from it through shared memory.
+    job          The state of one admitted request.
+    ledger       Counts reserved blocks, so that vLLM never has to preempt a request.
+    prefixes     Mirrors vLLM's prefix cache, for routers and checkpoints.
+    timing       Learns step costs and predicts queue time.
+    identity     Computes the model's fingerprint.
+
+The host imports this file in vLLM's environment, so it must import nothing.
+"""

@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from libs.continuation.keys import ObjectKey
 from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.supervision import run_to_completion
 from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
 from services.worker.kv_transfer.metrics import ReplicaCounts
 from services.worker.kv_transfer.retry import RetryDelay
-from services.worker.kv_transfer.threads import run_to_completion
 
 _MAX_PENDING = 100_000
 # The catalog accepts 1,000, but building a request of that size would stall the event loop.

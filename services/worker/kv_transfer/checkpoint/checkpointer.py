@@ -33,7 +33,7 @@ from libs.continuation.layout import Layout
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.catalog_facts import Chunk, Receipt
 from libs.service.logs import get_logger
-from libs.supervision import spawn
+from libs.supervision import run_to_completion, spawn
 from services.worker.engines.base import CheckpointRange, KVConnector
 from services.worker.kv_transfer.base import CheckpointStatus
 from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
@@ -43,7 +43,7 @@ from services.worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from services.worker.kv_transfer.metrics import CheckpointCounts
 from services.worker.kv_transfer.retry import RetryDelay
 from services.worker.kv_transfer.settings import CheckpointSettings
-from services.worker.kv_transfer.threads import background_executor, run_to_completion
+from services.worker.kv_transfer.threads import background_executor
 from services.worker.kv_transfer.tiers.tier_set import TierSet
 
 log = get_logger(__name__)

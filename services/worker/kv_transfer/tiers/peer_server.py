@@ -17,9 +17,9 @@ from libs.chunks.tiers.peer import PIECE_BYTES
 from libs.chunks.tiers.ram import RamTier
 from libs.chunks.tiers.ssd import SsdTier
 from libs.contracts.segue.v1 import worker_pb2 as pb
+from libs.supervision import run_to_completion
 from services.worker.kv_transfer.base import StreamLimitError
 from services.worker.kv_transfer.metrics import PeerServerCounts
-from services.worker.kv_transfer.threads import run_to_completion
 
 _THREADS = 2
 _LEASE_TIMEOUT_S = 5.0

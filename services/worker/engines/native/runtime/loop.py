@@ -35,12 +35,12 @@ from services.worker.engines.base import (
     PrefillFinished,
     PrefillProgress,
 )
+from services.worker.engines.costs import Backlog, StepCosts
 from services.worker.engines.grammar import MASK_WAIT_S, Grammar, validate_grammar
 from services.worker.engines.native.attention.backend import StepState
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.attention.step import PageTables, Span, build_step, first_page
 from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.costs import Backlog, StepCosts
 from services.worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from services.worker.engines.native.runtime.health import check_device
 from services.worker.engines.native.runtime.lanes import Lane

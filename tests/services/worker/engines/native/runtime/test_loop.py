@@ -22,8 +22,8 @@ from services.worker.engines.base import (
     PrefillProgress,
     TokensGenerated,
 )
+from services.worker.engines.costs import StepCosts
 from services.worker.engines.native.factory import build_native_engine
-from services.worker.engines.native.runtime.costs import StepCosts
 from services.worker.engines.native.runtime.errors import JobRejectedError
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, Harness, ModelPair

@@ -6,7 +6,8 @@ and is corrected, but one that looks too slow gets none and is never measured ag
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from libs.controller.protocol import DecodeCost, PrefillCost
@@ -20,6 +21,10 @@ _SMALLEST_BUCKET = 256
 _MIN_PREFILL_FRACTION = 0.1
 _WARMUP_STABLE_RUNS = 6
 _WARMUP_IMPROVEMENT = 0.95
+_WARMUP_LONG_PROMPT = 300
+_WARMUP_SHORT_PROMPT = 16
+_WARMUP_PREFILL_BUDGET_S = 8.0
+WARMUP_NEW_TOKENS = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +156,30 @@ class StepCosts:
 
     def decode_table(self) -> tuple[DecodeCost, ...]:
         return tuple(DecodeCost(batch_size, estimate.ms) for batch_size, estimate in sorted(self.decode.items()))
+
+
+async def measure_steps(
+    run_batch: Callable[[int, int], Awaitable[None]], lanes: int, capacity_tokens: int, max_context: int
+) -> None:
+    """Run the dummy requests that give an engine its first estimates.
+
+    Args:
+        run_batch: Runs a number of requests, with prompts of a given length, for `WARMUP_NEW_TOKENS` tokens.
+        lanes: The largest batch to run.
+        capacity_tokens: The size of the KV cache.
+        max_context: Maximum tokens of prompt plus output.
+    """
+    max_prompt = max_context - WARMUP_NEW_TOKENS
+    long_prompt = min(_WARMUP_LONG_PROMPT, capacity_tokens // 2, max_prompt)
+    short_prompt = min(_WARMUP_SHORT_PROMPT, capacity_tokens // (4 * lanes), max_prompt)
+    durations: list[float] = []
+    while long_prompt > 1 and not has_converged(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
+        started = time.monotonic()
+        await run_batch(1, long_prompt)
+        durations.append(time.monotonic() - started)
+    if short_prompt > 0 and lanes > 1:
+        for _ in range(2):  # The first run includes compilation.
+            await run_batch(lanes, short_prompt)
 
 
 def has_converged(durations: Sequence[float]) -> bool:
