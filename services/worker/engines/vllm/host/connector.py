@@ -40,7 +40,7 @@ class SegueConnector(internals.PassiveConnector):
         connection.connect(self._kv_transfer_config.kv_connector_extra_config["socket"])
         host = Channel(connection)
         try:
-            cache = RankCache(self._vllm_config, self._kv_cache_config, kv_caches)
+            cache = internals.rank_cache(self._vllm_config, self._kv_cache_config, kv_caches)
         except StartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return

@@ -32,6 +32,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from libs.continuation.fingerprint import Variant
 from libs.continuation.layout import Layout
 from libs.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 
@@ -83,12 +84,14 @@ class ModelDescription:
     Attributes:
         layout: The layer groups as they are stored, with the KV heads of all ranks.
         cache_groups: Indices of the vLLM KV cache groups that hold each layer group.
-        identity: Everything besides the weights that affects KV bytes, as JSON values, for the fingerprint.
+        architecture: The effective model config and related options, as JSON values, for the fingerprint.
+        variant: How vLLM runs the model, also for the fingerprint.
     """
 
     layout: Layout
     cache_groups: Mapping[str, tuple[int, ...]]
-    identity: Mapping[str, Any]
+    architecture: Mapping[str, Any]
+    variant: Variant
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
     given = internals.parse_arguments(start.arguments)
     check_arguments(given, required)
     config = internals.create_config(given | required)
-    check_model(config)
+    check_model(internals.model_facts(config))
     core = internals.Core(config)
     if protocol.SLOT_TOKENS % core.page_size:
         raise protocol.StartError(
