@@ -258,7 +258,7 @@ def _run_or_exit(loop: Callable[[], None]) -> None:
     try:
         loop()
     except EOFError:
-        print("vLLM host: the worker or a rank has closed its connection", file=sys.stderr)
+        sys.stderr.write("vLLM host: the worker or a rank has closed its connection\n")
     except Exception:
         traceback.print_exc()
     finally:

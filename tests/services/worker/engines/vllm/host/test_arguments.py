@@ -1,0 +1,24 @@
+"""vLLM's arguments pass through, except those that Segue must control."""
+
+import pytest
+
+from services.worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from services.worker.engines.vllm.host.protocol import StartError
+
+
+def test_other_arguments_and_required_values_are_accepted() -> None:
+    check_arguments({"tensor_parallel_size": 4, "quantization": "awq", "enable_prefix_caching": True}, REQUIRED)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "message"),
+    [
+        ("enable_prefix_caching", False, "--enable-prefix-caching .* True, not False"),
+        ("kv_events_config", {}, "--kv-events-config .* tenants' tokens"),
+        ("pipeline_parallel_size", 2, "--pipeline-parallel-size .* --tensor-parallel-size"),
+        ("distributed_executor_backend", "ray", "--distributed-executor-backend .* local"),
+    ],
+)
+def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, message: str) -> None:
+    with pytest.raises(StartError, match=message):
+        check_arguments({name: value}, REQUIRED)

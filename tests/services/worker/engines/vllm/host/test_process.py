@@ -1,0 +1,55 @@
+"""The host checks vLLM's version, and leaves nothing behind when it dies during start-up. No real vLLM is needed."""
+
+import os
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from services.worker.engines.vllm.host.protocol import VLLM_VERSION
+from tests.services.worker.engines.vllm.host.driver import is_running, running_host, wait_until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="vLLM's host needs Linux")
+
+# An import that starts a rank, takes shared memory, and then hangs without releasing the interpreter lock.
+STUCK_IMPORT = """
+import ctypes, multiprocessing, os, signal, time
+from multiprocessing.shared_memory import SharedMemory
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+multiprocessing.get_context("spawn").Process(target=time.sleep, args=(300,)).start()
+memory = SharedMemory(create=True, size=1)
+os.symlink("/dev/shm/" + memory.name, os.environ["TMPDIR"] + "/memory")
+ctypes.PyDLL(None).sleep(300)
+"""
+
+
+def install_vllm(folder: Path, version: str) -> dict[str, str]:
+    metadata = folder / f"vllm-{version}.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: vllm\nVersion: {version}\n")
+    for module in ("torch", "vllm"):
+        (folder / f"{module}.py").write_text(STUCK_IMPORT)
+    return {"PYTHONPATH": str(folder), "TMPDIR": str(folder)}
+
+
+def test_another_version_is_refused(tmp_path: Path) -> None:
+    with running_host(sys.executable, install_vllm(tmp_path, "0.99.0")) as host:
+        assert f"has vLLM 0.99.0, but Segue supports only {VLLM_VERSION}" in host.start(tmp_path).message
+
+
+@pytest.mark.parametrize("victim", ["worker", "host", "group"])
+def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> None:
+    with running_host(sys.executable, install_vllm(tmp_path, f"{VLLM_VERSION}+cpu")) as host:
+        host.send(None)
+        wait_until((tmp_path / "memory").exists)
+        guardian, rank = host.children()
+        (directory,) = tmp_path.glob("segue-vllm-*")
+        if victim == "worker":
+            host.channel.socket.shutdown(socket.SHUT_RDWR)
+        else:
+            os.kill(host.pid if victim == "host" else -host.pid, signal.SIGKILL)
+        wait_until(lambda: not any(map(is_running, (host.pid, guardian, rank))))
+    assert not (tmp_path / "memory").exists()
+    assert not directory.exists()
