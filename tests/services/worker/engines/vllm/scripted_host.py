@@ -1,0 +1,82 @@
+"""A stand-in for the host process, whose answers a test writes by hand."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+
+from libs.continuation.layout import LayerSpec, Layout
+from libs.controller.catalog_facts import Model
+from services.worker.engines.base import EngineInfo, catalog_groups
+from services.worker.engines.vllm.host import protocol
+from services.worker.engines.vllm.staging import SLOTS
+from tests.services.worker.harness import until
+
+PAGE = 32
+STEP_TOKENS = 128
+CONTEXT = 4_096
+
+
+def make_ready(windows: tuple[int | None, ...] = (None,), blocks: int = 100) -> protocol.Ready:
+    """Describe a model with one layer per window. As in Gemma, a sliding-window page takes several blocks."""
+    layout = Layout.from_layers(LayerSpec(index, window, 1, 4, "bfloat16") for index, window in enumerate(windows))
+    return protocol.Ready(
+        protocol.ModelDescription(layout, {}, {}),
+        block_size=PAGE,
+        total_blocks=blocks,
+        blocks_per_page={group.name: 2 if group.window else 1 for group in layout.groups},
+        max_job_pages={
+            group.name: -(-(group.window - 1 + STEP_TOKENS) // PAGE) + 1 if group.window else CONTEXT // PAGE
+            for group in layout.groups
+        },
+        max_model_len=CONTEXT,
+        vocab_size=512,
+        max_num_seqs=4,
+        max_num_batched_tokens=STEP_TOKENS,
+    )
+
+
+def make_info(ready: protocol.Ready) -> EngineInfo:
+    model = Model("ef" * 32, catalog_groups(ready.model.layout), 256)
+    return EngineInfo(model, "model", ready.model.layout, PAGE, ready.max_num_seqs, STEP_TOKENS)
+
+
+class ScriptedHost:
+    """Has the interface of `HostProcess`. It records commands, and by itself answers only pings."""
+
+    def __init__(self, ready: protocol.Ready) -> None:
+        self.ready = ready
+        self.staging = mmap.mmap(-1, SLOTS * protocol.slot_bytes(ready.model.layout))
+        self.commands: list[protocol.Command] = []
+        self.answers_pings = True
+        self._updates: asyncio.Queue[protocol.Update | None] = asyncio.Queue()
+
+    async def take(self, command_type):
+        """Wait for a command of this type, and remove it from `commands`."""
+        await until(lambda: command_type in map(type, self.commands))
+        return self.commands.pop([*map(type, self.commands)].index(command_type))
+
+    async def report(self, *events: protocol.Event, cached=(), preemptions: int = 0) -> None:
+        """Send an update, and wait until the engine has handled it."""
+        pages = {group.name: cached for group in self.ready.model.layout.groups}
+        self._updates.put_nowait(protocol.Update(events, pages, {}, 0, preemptions, 0))
+        await until(self._updates.empty)
+
+    def die(self) -> None:
+        self._updates.put_nowait(None)
+
+    async def write(self, data: bytes) -> None:
+        self.commands.append(protocol.decode(data[protocol.HEADER.size :]))
+        if self.commands[-1] == protocol.Ping() and self.answers_pings:
+            self._updates.put_nowait(protocol.Update((protocol.Pong(),), {}, {}, 0, 0, 0))
+
+    async def receive(self) -> protocol.Update:
+        if (update := await self._updates.get()) is None:
+            raise EOFError
+        return update
+
+    async def describe_exit(self) -> str:
+        return "was killed by signal 9"
+
+    async def stop(self) -> None:
+        pass

@@ -1,0 +1,183 @@
+"""The engine against a scripted host: orderings and failures that real vLLM cannot produce on demand."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from libs.controller.protocol import FinishReason
+from libs.supervision import handle_crashes
+from services.worker.engines.base import AdmissionError, JobEnded, PrefillFinished
+from services.worker.engines.vllm.engine import VllmEngine
+from services.worker.engines.vllm.host import protocol
+from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
+from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_info, make_ready
+from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
+
+
+@asynccontextmanager
+async def scripted(timeout_s: float = 600):
+    host = ScriptedHost(make_ready(blocks=100))
+    driver = Driver(VllmEngine(make_info(host.ready), host, timeout_s))
+    try:
+        yield driver, host
+    finally:
+        await driver.engine.aclose()
+
+
+async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 10) -> tuple[Run, int]:
+    """Run a request up to its first token, and return it with its job id."""
+    run = driver.submit(driver.reserve(tokens))
+    submit = await host.take(protocol.Submit)
+    await host.report(
+        protocol.Started(submit.job, 0),
+        protocol.Prefilled(submit.job, len(tokens), len(tokens)),
+        protocol.Stepped(step_ms, len(tokens), 0),
+        protocol.Output(submit.job, (7,)),
+        cached=protocol.page_keys(submit.root, tokens, PAGE),
+    )
+    return run, submit.job
+
+
+@pytest.fixture
+async def objects() -> StoredObjects:
+    """The stored form of `prompt(256)`, whose KV cache values count up from 0."""
+    async with scripted() as (driver, host):
+        run, job = await prefill(driver, host, prompt(256))
+        await host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job))
+        checkpoint = asyncio.create_task(driver.checkpoint(await driver.finish(run)))
+        capture = await host.take(protocol.Capture)
+        slot_values(host, capture.slot)[:] = range(2_048)
+        await host.report(protocol.Copied(capture.slot, tuple(capture.pages)))
+        return await checkpoint
+
+
+def slot_values(host: ScriptedHost, slot: int):
+    return np.frombuffer(host.staging, np.uint16).reshape(-1, 2_048)[slot]
+
+
+async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
+    async with scripted() as (driver, host):
+        run, job = await prefill(driver, host, prompt(2_000))
+        await host.report(protocol.Ended(job, FinishReason.STOP))
+        assert await host.take(protocol.Release) == protocol.Release(job) and not run.events_of(JobEnded)
+        with pytest.raises(AdmissionError):
+            driver.reserve(prompt(2_000, seed=1))
+        await host.report(protocol.Released(job))
+        await driver.finish(run)
+        assert_no_pages_in_use(driver.engine)
+
+
+async def test_a_running_prompt_is_pinned_for_its_other_choices_and_counted_once() -> None:
+    async with scripted() as (driver, host):
+        tokens = prompt(90 * PAGE + 5)
+        await prefill(driver, host, tokens)
+        for _ in range(9):
+            assert driver.reserve(tokens).reservation.cached_tokens == 90 * PAGE
+            assert [len(keys) for keys in (await host.take(protocol.Pin)).pages.values()] == [90]
+        with pytest.raises(AdmissionError):
+            driver.reserve(tokens)
+
+
+async def test_an_aborted_load_keeps_its_slot_and_blocks_until_the_host_is_done(objects: StoredObjects) -> None:
+    async with scripted() as (driver, host):
+        engine, chain = driver.engine, stored_chain(driver.info.model, prompt(256))
+        run = driver.reserve(prompt(300), chain=chain)
+        loading = asyncio.create_task(driver.load(run, engine.plan_load(run.assignment, chain), objects))
+        load = await host.take(protocol.Load)
+        assert slot_values(host, load.slot).tolist() == list(range(2_048))
+        loading.cancel()
+        await host.report()
+        assert not loading.done()
+        await host.report(protocol.Copied(load.slot, tuple(load.pages)))
+        await asyncio.wait([loading])
+        engine.release(run.assignment)
+        assert engine.stats().largest_group.reserved == 10
+        await host.report(protocol.Released((await host.take(protocol.Release)).holder))
+        assert_no_pages_in_use(engine)
+
+
+@pytest.mark.parametrize(("stored_tokens", "planned_ends"), [(272, [256]), (304, [256, 288])])
+async def test_only_whole_pages_of_a_tail_are_restored(stored_tokens: int, planned_ends: list[int]) -> None:
+    async with scripted() as (driver, _):
+        run = driver.reserve(prompt(400), chain=stored_chain(driver.info.model, prompt(stored_tokens)))
+        plan = driver.engine.plan_load(run.assignment, run.reservation.chunks_to_restore)
+        assert [chunk.ranges[0].end for chunk in plan] == planned_ends
+
+
+async def test_another_tenants_chunks_are_not_restored() -> None:
+    async with scripted() as (driver, _):
+        run = driver.reserve(prompt(300), chain=stored_chain(driver.info.model, prompt(256)), tenant_salt="cd" * 32)
+        assert not run.reservation.chunks_to_restore
+
+
+@pytest.mark.parametrize("ending", ["submit", "release", "timeout"])
+async def test_a_job_waits_while_another_restores_its_prefix(ending: str) -> None:
+    async with scripted() as (driver, host):
+        engine = driver.engine
+        await prefill(driver, host, prompt(256, seed=1), step_ms=1 if ending == "timeout" else 1e9)
+        leader = driver.reserve(prompt(300), chain=stored_chain(driver.info.model, prompt(256)))
+        _, cancelled = (driver.submit(driver.reserve(prompt(310), min_cached_tokens=256)) for _ in range(2))
+        assert engine.stats().coalesced_jobs == 2
+        engine.cancel(cancelled.assignment)
+        assert (await driver.finish(cancelled)).events[-1].cancelled
+        if ending != "timeout":
+            assert not host.commands
+            getattr(engine, ending)(leader.assignment)
+        for length in [300, 310] if ending == "submit" else [310]:
+            assert len((await host.take(protocol.Submit)).tokens) == length
+
+
+async def test_queue_time_uses_measured_steps_and_counts_a_shared_prefill_once() -> None:
+    async with scripted() as (driver, host):
+        run, job = await prefill(driver, host, prompt(256, seed=1), step_ms=512)
+        await host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job))
+        await driver.finish(run)
+        for _ in range(2):
+            driver.submit(driver.reserve(prompt(300)))
+        assert driver.engine.queue_ms() == 2 * (300 + 44)
+        for batch_size in range(1, 1_025, 7):
+            await host.report(protocol.Stepped(1, 0, batch_size))
+        assert len(driver.engine.decode_costs()) <= 36
+
+
+async def test_a_preemption_is_counted_and_logged_and_the_job_continues() -> None:
+    async with scripted() as (driver, host):
+        run, job = await prefill(driver, host, prompt(40))
+        with patch("services.worker.engines.vllm.engine.log") as log:
+            await host.report(protocol.Prefilled(job, 41, 41), preemptions=1)
+            await host.report(protocol.Output(job, (8,)), preemptions=1)
+        assert log.error.call_count == driver.engine.stats().preemptions == 1
+        assert (run.tokens, len(run.events_of(PrefillFinished))) == ((7, 8), 1)
+
+
+@pytest.mark.parametrize("symptom", ["was killed by signal 9", "did not answer a ping", "did not run a step"])
+async def test_a_dead_or_hung_host_fails_its_jobs_and_stops_the_worker(symptom: str) -> None:
+    crashes = []
+    with handle_crashes(lambda _, error: crashes.append(str(error))):
+        async with scripted(timeout_s=0.05) as (driver, host):
+            host.answers_pings = "ping" not in symptom
+            run = driver.submit(driver.reserve(prompt(20)))
+            if "killed" in symptom:
+                host.die()
+            ended = (await driver.finish(run)).events[-1]
+            assert symptom in ended.error and not ended.invalid and crashes == [ended.error]
+            assert (await driver.generate(prompt(20))).events[-1].error
+            assert_no_pages_in_use(driver.engine)
+
+
+async def test_an_idle_host_is_healthy_but_a_stuck_copy_is_not(objects: StoredObjects) -> None:
+    crashes = []
+    with handle_crashes(lambda _, error: crashes.append(str(error))):
+        async with scripted(timeout_s=0.05) as (driver, host):
+            await until(lambda: len(host.commands) > 50)
+            chain = stored_chain(driver.info.model, prompt(256))
+            run = driver.reserve(prompt(300), chain=chain)
+            with pytest.raises(RuntimeError, match="could not load"):
+                await driver.load(run, driver.engine.plan_load(run.assignment, chain), objects)
+            assert driver.engine.finish_load(run.assignment, 256) == 0
+    assert len(crashes) == 1 and "did not copy" in crashes[0]

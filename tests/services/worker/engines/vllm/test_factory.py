@@ -1,0 +1,68 @@
+"""Settings reach vLLM, and its startup failures reach the operator. Shell scripts stand in for its interpreter."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from libs.service.errors import StartError
+from libs.service.settings import SettingsError, load
+from services.worker.engines.vllm.factory import host_environment, load_vllm_engine, vllm_arguments
+from services.worker.settings import WorkerSettings
+from tests.services.worker.harness import until
+
+
+def with_interpreter(folder: Path, script: str | None) -> WorkerSettings:
+    python = folder / "python"
+    if script is not None:
+        python.write_text(f"#!/bin/sh\n{script}\n")
+        python.chmod(0o755)
+    return WorkerSettings(engine="vllm", model="tiny", cache_dir=folder, vllm_python=str(python))
+
+
+def test_only_given_settings_are_passed_on_and_vllm_args_come_last() -> None:
+    flags = ["--lanes", "8", "--max-context", "0", """--vllm-args=--hf-overrides '{"a": 1}'"""]
+    settings = load(WorkerSettings, flags, {"SEGUE_WORKER_KV_CACHE_BYTES": "1MiB"})
+    expected = ("--max-num-seqs", "8", "--kv-cache-memory-bytes", "1048576", "--hf-overrides", '{"a": 1}')
+    assert vllm_arguments(settings) == expected
+    with pytest.raises(SettingsError, match="no closing quotation"):
+        load(WorkerSettings, ["--vllm-args='"], {})
+
+
+def test_the_host_gets_its_gpu_but_not_the_workers_secrets_or_packages() -> None:
+    inherited = {"SEGUE_WORKER_S3_SECRET_KEY": "s", "PYTHONPATH": "/a/site-packages:/b", "CUDA_VISIBLE_DEVICES": "4,6"}
+    environment = host_environment(WorkerSettings(device="cuda:1"), inherited)
+    assert environment == {"PYTHONPATH": "/b", "CUDA_VISIBLE_DEVICES": "6"}
+    for device in ("cuda:2", "gpu"):
+        with pytest.raises(StartError, match=device):
+            host_environment(WorkerSettings(device=device), inherited)
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        (None, "cannot run .*--vllm-python"),
+        ("exit 3", "exited with status 3 during startup"),
+        ("kill -9 $$", "killed by signal 9 during startup"),
+        (f'exec {sys.executable} -S "$@"', "vLLM is not installed .*--vllm-python"),
+    ],
+    ids=["missing", "exits", "killed", "no vLLM"],
+)
+async def test_a_failed_start_is_explained(tmp_path: Path, script: str | None, message: str) -> None:
+    with pytest.raises(StartError, match=message):
+        await load_vllm_engine(with_interpreter(tmp_path, script))
+
+
+async def test_a_slow_start_leaves_the_event_loop_free_and_can_be_cancelled(tmp_path: Path) -> None:
+    pid_file = tmp_path / "pid"
+    settings = with_interpreter(tmp_path, f"trap '' TERM; echo $$ > {pid_file}; exec sleep 600")
+    starting = asyncio.create_task(load_vllm_engine(settings))
+    await until(lambda: pid_file.exists() and pid_file.read_text())
+    starting.cancel()
+    await asyncio.wait([starting])
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(pid_file.read_text()), 0)

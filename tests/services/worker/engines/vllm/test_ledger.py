@@ -1,0 +1,149 @@
+"""The ledger covers every block that a model of vLLM's allocator uses."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import dataclass, field
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from services.worker.engines.base import AdmissionError
+from services.worker.engines.vllm.ledger import BlockLedger
+from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, make_ready
+
+WINDOWS = st.sampled_from([(None,), (None, 100), (64,), (None, 33, 200)])
+
+
+def keys(document: int, pages: int) -> list[bytes]:
+    return [b"%d/%d" % (document, index) for index in range(pages)]
+
+
+@dataclass
+class Request:
+    id: int
+    document: int
+    prompt: int
+    total: int
+    blocks: list[object]
+    """Its full-attention pages. Two requests use the same memory only if they have the same object."""
+    computed: int = 0
+    started: bool = False
+    window_pages: set[tuple[int, int]] = field(default_factory=set)
+
+
+class Allocator:
+    """Allocates as vLLM does, including second copies of a page, and keeps a ledger informed as the engine does."""
+
+    def __init__(self, windows, blocks: int) -> None:
+        self.ledger = BlockLedger(make_ready(windows, blocks))
+        self.requests: list[Request] = []
+        self._windows = windows
+        self._cache: dict[bytes, object] = {}
+
+    def used_blocks(self) -> int:
+        full = {block for request in self.requests for block in request.blocks} if None in self._windows else ()
+        return len(full) + 2 * sum(len(request.window_pages) for request in self.requests)
+
+    def admit(self, job: int, document: int, prompt: int, output: int) -> None:
+        hit, before = self._lookup(document, prompt), self.ledger.available
+        try:
+            self.ledger.reserve(job, prompt + output, hit)
+        except AdmissionError:
+            assert self.ledger.available == before
+            return
+        request = Request(job, document, prompt, prompt + output, [self._cache[key] for key in hit])
+        request.window_pages = self._window_pages(len(hit) * PAGE, len(hit) * PAGE)
+        self.requests.append(request)
+
+    def step(self, request: Request) -> None:
+        pinned = set() if request.started else request.window_pages
+        if not request.started:
+            hit = self._lookup(request.document, request.prompt)
+            request.started, request.computed = True, len(hit) * PAGE
+            request.blocks = [self._cache[key] for key in hit]
+            self.ledger.start(request.id, hit)
+        start = request.computed
+        end = request.computed = min(request.total, max(start + 1, min(request.prompt, start + STEP_TOKENS)))
+        request.blocks += [object() for _ in range(len(request.blocks), -(-end // PAGE))]
+        request.window_pages = pinned | self._window_pages(start, end)
+        for key, block in zip(keys(request.document, end // PAGE), request.blocks, strict=False):
+            if key not in self._cache and end > start:
+                self._cache[key] = block
+                self.ledger.share(request.id, [key] if end <= request.prompt else [])
+        self.ledger.decoded(request.id, end - request.prompt + 1)
+
+    def release(self, request: Request) -> None:
+        self.requests.remove(request)
+        self.ledger.release(request.id)
+
+    def evict(self) -> None:
+        used = {block for request in self.requests for block in request.blocks}
+        self._cache = {key: block for key, block in self._cache.items() if block in used}
+
+    def _lookup(self, document: int, prompt: int) -> list[bytes]:
+        return list(itertools.takewhile(self._cache.__contains__, keys(document, (prompt - 1) // PAGE)))
+
+    def _window_pages(self, start: int, end: int) -> set[tuple[int, int]]:
+        return {
+            (window, page)
+            for window in filter(None, self._windows)
+            for page in range(max(0, start - window) // PAGE, -(-end // PAGE))
+        }
+
+
+@settings(max_examples=100, deadline=None)
+@given(WINDOWS, st.integers(20, 200), st.randoms(use_true_random=True))
+def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int, rng) -> None:
+    pool = Allocator(windows, blocks)
+    for job in range(200):
+        action = rng.random()
+        if action < 0.2 or not pool.requests:
+            pool.admit(job, rng.randrange(2), rng.randint(1, 800), rng.randint(1, 8))
+        elif action < 0.85:
+            pool.step(rng.choice(pool.requests))
+        elif action < 0.95:
+            pool.release(rng.choice(pool.requests))
+        else:
+            pool.evict()
+        assert pool.used_blocks() <= blocks - pool.ledger.available <= blocks
+        pages = pool.ledger.pages(rng.randrange(blocks))
+        assert pages.free + pages.reserved + pages.resident == pages.total and min(pages.free, pages.reserved) >= 0
+    while pool.requests:
+        pool.release(pool.requests[0])
+    assert pool.ledger.available == blocks
+
+
+@given(WINDOWS, st.integers(10, 300), st.floats(0, 1))
+def test_the_longest_sequence_fits_whatever_part_is_cached(windows, blocks: int, cached_fraction: float) -> None:
+    ledger = BlockLedger(make_ready(windows, blocks))
+    tokens = ledger.max_sequence_tokens()
+    ledger.reserve(1, tokens, keys(0, int(tokens * cached_fraction) // PAGE))
+    assert tokens > 0 and (windows != (None,) or ledger.available == 0)
+
+
+def test_a_shared_prefix_counts_once_until_its_last_user_is_released() -> None:
+    ledger = BlockLedger(make_ready(blocks=100))
+    for job in range(10):
+        ledger.reserve(job, 91 * PAGE, keys(0, 90))
+    for job in range(9):
+        ledger.release(job)
+    assert ledger.available == 9
+
+
+def test_a_job_that_misses_its_prefix_is_charged_for_its_own_copy() -> None:
+    ledger = BlockLedger(make_ready(blocks=100))
+    for job in range(2):
+        ledger.reserve(job, 60 * PAGE, keys(0, 59))
+    ledger.start(1, [])
+    with pytest.raises(AdmissionError, match="0 are available"):
+        ledger.reserve(2, 1, [])
+
+
+def test_a_window_shrinks_after_prefill() -> None:
+    ledger = BlockLedger(make_ready((64,), blocks=100))
+    ledger.reserve(1, 3_000, [])
+    assert ledger.available == 100 - 2 * 7
+    ledger.decoded(1, 3)
+    assert ledger.available == 100 - 2 * 4

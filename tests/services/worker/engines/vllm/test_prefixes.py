@@ -1,0 +1,66 @@
+"""The prefix index advertises only what vLLM could reuse, and forgets what vLLM evicts."""
+
+from __future__ import annotations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from libs.continuation.chain import plan
+from libs.controller.protocol import AssignmentId, GenerationRequest
+from services.worker.engines.vllm import prefixes
+from services.worker.engines.vllm.job import Job
+from tests.services.worker.engines.vllm.scripted_host import PAGE, make_info, make_ready
+from tests.services.worker.harness import SALT
+
+ROOT = "12" * 32
+
+
+def computed_job(tokens: list[int]) -> Job:
+    request = GenerationRequest("r", "model", tuple(tokens), len(tokens), 1, tenant_salt=SALT)
+    return Job(1, AssignmentId("r", 1), request, ROOT, bytes(32), PAGE, computed=len(tokens))
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.sampled_from([(None,), (None, 100), (64,)]), st.randoms(use_true_random=True))
+def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng) -> None:
+    info = make_info(make_ready(windows))
+    index, names = prefixes.PrefixIndex(info), [group.name for group in info.layout.groups]
+    cached: set[tuple[str, bytes]] = set()
+    needs: dict[str, set[tuple[str, bytes]]] = {}
+
+    def advertised() -> set[str]:
+        return {prefix.hash for prefix in index.changes_since(None).added}
+
+    def evict(count: int) -> None:
+        for name, key in rng.sample(sorted(cached), count):
+            cached.remove((name, key))
+            index.apply({}, {name: [key]})
+
+    for _ in range(10):
+        job = computed_job([0] * rng.randint(PAGE, 400) + [rng.randrange(3)] * rng.randrange(300))
+        hashes = {end: plan(ROOT, job.tokens[:end]).nodes[-1].hash for end in range(PAGE, job.computed + 1, PAGE)}
+        for end, digest in hashes.items():
+            parts = info.layout.needed(end)
+            needs[digest] = {(part.group, key) for part in parts for key in job.keys_between(part.start, end)}
+        usable = [end for end, digest in hashes.items() if needs[digest] <= cached]
+        assert index.cached_tokens(job.keys) == max(usable, default=0)
+
+        cached.update((name, key) for name in names for key in job.keys)
+        index.apply(dict.fromkeys(names, job.keys), {})
+        index.extend(job)
+        before = advertised()
+        assert before >= set(hashes.values())
+        evict(min(len(cached), rng.randrange(4)))
+        assert advertised() == {digest for digest in before if needs[digest] <= cached}
+    evict(len(cached))
+    assert not len(index) and not advertised()
+
+
+def test_a_snapshot_has_a_bounded_size(monkeypatch) -> None:
+    monkeypatch.setattr(prefixes, "MAX_ADVERTISED_PAGES", 3)
+    monkeypatch.setattr(prefixes, "_MAX_ADVERTISED_CHUNKS", 2)
+    info, job = make_info(make_ready()), computed_job([0] * 1_024)
+    index = prefixes.PrefixIndex(info)
+    index.apply({info.layout.groups[0].name: job.keys}, {})
+    index.extend(job)
+    assert sorted(prefix.end for prefix in index.changes_since(None).added) == [768, 928, 960, 992, 1_024]
