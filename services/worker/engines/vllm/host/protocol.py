@@ -30,11 +30,13 @@ from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
-from libs.continuation.fingerprint import Variant
 from libs.continuation.layout import Layout
 from libs.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLogprobs, Sampling, TokenLogprobs
+
+if TYPE_CHECKING:  # It needs numpy, and the host must be able to report an interpreter that has no packages.
+    from libs.continuation.fingerprint import Variant
 
 VLLM_VERSION = "0.32.0"
 SLOT_TOKENS = 256  # A staging slot holds one chunk.

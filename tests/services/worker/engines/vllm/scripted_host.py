@@ -21,7 +21,7 @@ def make_ready(windows: tuple[int | None, ...] = (None,), blocks: int = 100) -> 
     """Describe a model with one layer per window. As in Gemma, a sliding-window page takes several blocks."""
     layout = Layout.from_layers(LayerSpec(index, window, 1, 4, "bfloat16") for index, window in enumerate(windows))
     return protocol.Ready(
-        protocol.ModelDescription(layout, {}, {}),
+        protocol.ModelDescription(layout, {}, {}, None),
         block_size=PAGE,
         total_blocks=blocks,
         blocks_per_page={group.name: 2 if group.window else 1 for group in layout.groups},
