@@ -33,6 +33,7 @@ from libs.service.channel import open_channel
 from libs.service.grpc_server import GrpcServer
 from libs.service.transport import Transport
 from services.worker.endpoint.registration import Registration
+from services.worker.engines.base import Engine
 from services.worker.engines.native.engine import NativeEngine
 from services.worker.engines.native.factory import build_native_engine
 from services.worker.engines.native.model.load import load
@@ -47,6 +48,15 @@ TIMEOUT_S = 600.0
 TOKEN_RANGES = ((20, 99), (100, 199), (200, 299), (300, 399), (400, 449), (450, 499), (20, 499))
 CYCLIC_GRAMMAR = f"start: ({' '.join(f'<[{first}-{last}]>' for first, last in TOKEN_RANGES)}) start"
 """An endless grammar that takes one token from each range in turn."""
+DEFAULT_SETTINGS = {
+    "served_model_name": "exactness",
+    "threads": 1,
+    "ram_bytes": 0,
+    "chunk_dir_free": 0,
+    # A busy machine must not cause a restore to be abandoned or hedged.
+    "restore_slack_ms": 60_000,
+    "min_hedge_delay_ms": 60_000,
+}
 load_once = cache(load)
 
 
@@ -133,7 +143,8 @@ class ModelWorker(Worker):
 
     async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         await self.wait_idle()
-        end = (len(turn.tokens) - 1) // TAIL_TOKENS * TAIL_TOKENS
+        unit = max(TAIL_TOKENS, self.engine.describe().page_size)
+        end = (len(turn.tokens) - 1) // unit * unit
         async with asyncio.timeout(TIMEOUT_S):
             while not (chain := await self.lookup(turn)) or chain[-1].chunk.end < end:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
@@ -182,18 +193,17 @@ async def run_worker(
         overrides: Worker settings. The RAM and SSD tiers are off unless they are set here.
     """
     model = load_once(folder, "cpu")
-    defaults = {
-        "served_model_name": "exactness",
-        "threads": 1,
-        "kv_cache_bytes": cache_tokens * model.identity.layout.bytes_per_token,
-        "ram_bytes": 0,
-        "chunk_dir_free": 0,
-        # A busy machine must not cause a restore to be abandoned or hedged.
-        "restore_slack_ms": 60_000,
-        "min_hedge_delay_ms": 60_000,
-    }
-    settings = WorkerSettings(**{**defaults, **(stores or {}), **overrides})
-    engine = build_native_engine(settings, folder, model)
+    size = {"kv_cache_bytes": cache_tokens * model.identity.layout.bytes_per_token}
+    settings = WorkerSettings(**{**DEFAULT_SETTINGS, **size, **(stores or {}), **overrides})
+    async with serve(ModelWorker, settings, build_native_engine(settings, folder, model), bool(stores)) as worker:
+        yield worker
+
+
+@asynccontextmanager
+async def serve(
+    worker_class: type[ModelWorker], settings: WorkerSettings, engine: Engine, stores: bool
+) -> AsyncIterator[ModelWorker]:
+    """Run a worker around an engine. With `stores`, it uses the catalog and the object store in its settings."""
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
         storage, registration = NullStorage(engine), FakeRegistration()
@@ -202,12 +212,12 @@ async def run_worker(
             storage = await open_storage(
                 storage_settings(settings),
                 engine=engine,
-                layout=model.identity.layout,
+                layout=engine.describe().layout,
                 catalog=channel,
                 prefill=engine.prefill_costs,
                 open_peer=partial(open_channel, transport=Transport()),
             )
-        worker = await stack.enter_async_context(ModelWorker(settings, engine, storage, registration))
+        worker = await stack.enter_async_context(worker_class(settings, engine, storage, registration))
         worker.catalog = catalog_pb2_grpc.CatalogStub(channel)
         server = GrpcServer("127.0.0.1:0", Transport())
         server.add(worker.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE)
