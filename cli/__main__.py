@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+import sys
 from datetime import datetime
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -16,8 +18,9 @@ from cli.cache.app import app as cache_commands
 from cli.connection import LOCAL_DEFAULT, local_cluster
 from cli.decisions.app import app as decision_commands
 from cli.discovery import DEFAULT_STATE
-from cli.embedded.cluster import ClusterSpec
+from cli.embedded.cluster import ClusterSpec, EngineName
 from cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
+from cli.embedded.vllm import interpreter_problem
 from cli.keys.app import app as key_commands
 from cli.sim.app import app as sim_commands
 from cli.top.command import top as top_command
@@ -45,7 +48,19 @@ Models = Annotated[
         show_default=DEFAULT_MODEL,
     ),
 ]
-Workers = Annotated[int, typer.Option(min=1, max=64, metavar="N", help="Workers per model, at most 64.")]
+Workers = Annotated[
+    int | None,
+    typer.Option(min=1, max=64, metavar="N", help="Workers per model, at most 64.", show_default="2, or 1 with vLLM"),
+]
+Engine = Annotated[
+    Literal["native", "vllm"], typer.Option(help="The built-in PyTorch engine, or vLLM for GPUs and large models.")
+]
+VllmPython = Annotated[
+    str | None, typer.Option(metavar="FILE", help="The Python interpreter of the environment that has vLLM.")
+]
+VllmArgs = Annotated[
+    str | None, typer.Option(metavar="TEXT", help="Engine arguments for vLLM, such as '--tensor-parallel-size 2'.")
+]
 
 
 def _device(value: str) -> str:
@@ -74,6 +89,27 @@ def _keys_file(path: Path | None) -> Path | None:
     return path
 
 
+def _choose_engine(
+    engine: EngineName, echo: bool, vllm_python: str | None, vllm_args: str | None
+) -> tuple[EngineName, dict[str, str]]:
+    """Check the engine options, and return the workers' engine and its settings."""
+    if engine != "vllm":
+        if vllm_python or vllm_args:
+            raise typer.BadParameter("--vllm-python and --vllm-args need --engine vllm")
+        return "echo" if echo else engine, {}
+    if echo:
+        raise typer.BadParameter("--echo runs no model: remove it or --engine vllm")
+    python = vllm_python or os.environ.get("SEGUE_WORKER_VLLM_PYTHON") or sys.executable
+    arguments = vllm_args or os.environ.get("SEGUE_WORKER_VLLM_ARGS", "")
+    try:
+        shlex.split(arguments)
+    except ValueError as error:
+        raise typer.BadParameter(f"{arguments!r}: {error}", param_hint="--vllm-args") from None
+    if problem := interpreter_problem(os.path.expanduser(python)):  # noqa: PTH111 - keeps a "./" prefix
+        raise typer.BadParameter(problem, param_hint="--vllm-python")
+    return engine, {"vllm_python": python, "vllm_args": arguments}
+
+
 def _print_version(requested: bool) -> None:
     if requested:
         print(f"segue {metadata.version('segue')}")
@@ -92,7 +128,10 @@ def _global_options(
 @app.command()
 def up(
     model: Models = None,
-    workers: Workers = 2,
+    workers: Workers = None,
+    engine: Engine = "native",
+    vllm_python: VllmPython = None,
+    vllm_args: VllmArgs = None,
     device: Device = "auto",
     threads: Threads = None,
     port: Annotated[
@@ -130,17 +169,19 @@ def up(
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Stream the logs of all processes.")] = False,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C."""
+    engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
     if chat_template_date:
         ingress_settings["chat_template_date"] = chat_template_date.date().isoformat()
     spec = ClusterSpec(
         state=state.absolute(),
         models=tuple(model or [DEFAULT_MODEL]),
-        workers=workers,
+        workers=workers or (1 if engine == "vllm" else 2),
         device=device,
         threads=threads,
         port=up_command.default_port() if port is None else port,
-        engine="echo" if echo else "native",
+        engine=engine_name,
+        worker_settings=settings,
         chat_templates=tuple(chat_template or ()),
         otlp_endpoint=otlp,
         ingress_settings=ingress_settings,
@@ -175,6 +216,9 @@ def chat(
 @app.command()
 def demo(
     model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEMO_MODEL,
+    engine: Engine = "native",
+    vllm_python: VllmPython = None,
+    vllm_args: VllmArgs = None,
     device: Device = "auto",
     echo: Annotated[bool, typer.Option("--echo", help="Run a short version that needs no model.")] = False,
     threads: Threads = None,
@@ -185,7 +229,12 @@ def demo(
     """Watch a conversation survive killed workers, and check every token against transformers."""
     from cli.demo import command
 
-    raise typer.Exit(command.run(model=model, device=device, echo=echo, threads=threads, report_dir=report))
+    engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
+    raise typer.Exit(
+        command.run(
+            model=model, device=device, engine=engine_name, settings=settings, threads=threads, report_dir=report
+        )
+    )
 
 
 def _bypass_proxy_for_loopback() -> None:

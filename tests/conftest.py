@@ -43,7 +43,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.timeout(900))
-            if not shutil.which(VLLM_PYTHON):
+            if "SEGUE_TEST_VLLM_PYTHON" not in os.environ and not shutil.which(VLLM_PYTHON):
                 item.add_marker(pytest.mark.skip("unsupported here: vLLM is not installed; run `make test-vllm`"))
         if config.getoption("--soak"):
             item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)

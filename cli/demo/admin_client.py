@@ -61,6 +61,14 @@ class AdminClient:
         response: router_pb2.ExplainResponse = await self.router.Explain(request, timeout=_RPC_TIMEOUT_S)
         return response
 
+    async def page_size(self) -> int:
+        """Return the tokens per KV cache page (vLLM's block size) that the workers report."""
+        async for _ in poll("the router has a worker's heartbeat"):
+            response = await self.router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_RPC_TIMEOUT_S)
+            if size := max((status.heartbeat.page_tokens for status in response.workers), default=0):
+                break
+        return size
+
     async def wait_until_resident(self, tokens: Sequence[int]) -> None:
         """Wait until the router's best candidate has a prefix of `tokens` in device memory."""
         async for _ in poll(f"the router knows that a prefix of {len(tokens)} tokens is in device memory"):
@@ -69,7 +77,7 @@ class AdminClient:
                 return
 
     async def wait_until_durable(self, tokens: Sequence[int], volume_id: str | None = None) -> None:
-        """Wait until the catalog lists the KV cache of `tokens`, rounded down to a multiple of `TAIL_TOKENS`.
+        """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
         Args:
             tokens: Tokens that a worker has processed.
@@ -77,7 +85,8 @@ class AdminClient:
         """
         name = catalog_pb2.ResolveNameRequest(name=self._model)
         fingerprint = (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0].fingerprint
-        length = len(tokens) - len(tokens) % TAIL_TOKENS
+        unit = await self.page_size() if self._cluster.spec.engine == "vllm" else TAIL_TOKENS
+        length = len(tokens) - len(tokens) % unit
         request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=self._salt, tokens=tokens)
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)

@@ -1,15 +1,17 @@
 """Run `segue demo`: start a temporary cluster, play a scenario on it, and report the results.
 
-With `echo`, the workers repeat the prompt instead of running a model.
+With the echo engine, the workers repeat the prompt instead of running a model.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import platform
 import tempfile
 import time
+from collections.abc import Mapping
 from contextlib import aclosing
 from importlib import metadata
 from pathlib import Path
@@ -23,7 +25,7 @@ from cli.demo.api_client import ApiClient, StreamBrokenError
 from cli.demo.echo import ECHO_WORKER_SETTINGS, run_echo_scenario
 from cli.demo.report import Report
 from cli.demo.scenario import Scenario
-from cli.embedded.cluster import START_ERRORS, ClusterSpec, available_cores, run_cluster
+from cli.embedded.cluster import START_ERRORS, ClusterSpec, EngineName, available_cores, run_cluster
 from cli.exactness import ReferenceFailedError
 
 _EXPECTED_ERRORS = (*START_ERRORS, ReferenceFailedError, StreamBrokenError)
@@ -55,10 +57,15 @@ class _Timeline:
         print(f"{self.elapsed_s:8.3f} {process:<10} | {line}", file=self._log_file, flush=True)
 
 
-def run(*, model: str, device: str, echo: bool, threads: int | None, report_dir: Path) -> int:
-    """Run the demo and return its exit code, which is 0 if every check passed."""
+def run(
+    *, model: str, device: str, engine: EngineName, settings: Mapping[str, str], threads: int | None, report_dir: Path
+) -> int:
+    """Run the demo and return its exit code, which is 0 if every check passed. `settings` go to the workers."""
+    # Triton's GPU kernels would otherwise round float32 products to TF32, unlike the reference.
+    os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")
+    echo = engine == "echo"
     report_dir.mkdir(parents=True, exist_ok=True)
-    stem = report_dir / ("demo-echo" if echo else "demo")
+    stem = report_dir / ("demo" if engine == "native" else f"demo-{engine}")
     try:
         with tempfile.TemporaryDirectory(prefix="segue-demo-") as state, stem.with_suffix(".log").open("w") as log:
             timeline = _Timeline(log)
@@ -67,9 +74,8 @@ def run(*, model: str, device: str, echo: bool, threads: int | None, report_dir:
                 models=(model,),
                 device=device,
                 threads=threads,
-                engine="echo" if echo else "native",
-                # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
-                worker_settings=ECHO_WORKER_SETTINGS if echo else {"dtype": "float32"},
+                engine=engine,
+                worker_settings=_worker_settings(engine, settings),
             )
             report = asyncio.run(_run_scenario(spec, timeline))
     except _EXPECTED_ERRORS as error:
@@ -84,6 +90,7 @@ def run(*, model: str, device: str, echo: bool, threads: int | None, report_dir:
         "version": metadata.version("segue"),
         "machine": f"{platform.machine()}, {available_cores()} cores, Python {platform.python_version()}",
         "model": "echo" if echo else model,
+        "engine": engine,
         "seconds": round(timeline.elapsed_s, 1),
         **report.to_json(),
     }
@@ -93,8 +100,20 @@ def run(*, model: str, device: str, echo: bool, threads: int | None, report_dir:
         f"{passed} of {len(report.checks)} checks passed in {timeline.elapsed_s:.0f} s; see {stem}.json, .png and .log"
     )
     if not report.ok and not echo and device != "cpu":
-        _print("If this ran on a GPU, prefill may have been faster than loading the cache: try --device cpu.")
+        remedy = "--device cpu" if engine == "native" else "a larger --model"
+        _print(f"If this ran on a GPU, prefill may have been faster than loading the cache: try {remedy}.")
     return 0 if report.ok else 1
+
+
+def _worker_settings(engine: EngineName, given: Mapping[str, str]) -> Mapping[str, str]:
+    if engine == "echo":
+        return ECHO_WORKER_SETTINGS
+    # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
+    settings = {"dtype": "float32", **given}
+    if engine == "vllm":
+        # Workers restart four times, so they skip compilation. 32 is the smallest block size that a CPU supports.
+        settings |= {"vllm_args": f"--enforce-eager {given['vllm_args']}", "page_size": "32", "max_context": "2048"}
+    return settings
 
 
 async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
@@ -104,7 +123,7 @@ async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
             api = ApiClient(cluster.base_url, model, http)
             if spec.engine == "echo":
                 return await run_echo_scenario(cluster, api, admin, timeline.narrate)
-            return await Scenario(cluster, api, admin, timeline.narrate).run()
+            return await Scenario(cluster, api, admin, timeline.narrate, await admin.page_size()).run()
 
 
 def _print(text: str) -> None:

@@ -24,7 +24,7 @@ _REPLY_TOKENS = 24
 
 async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator) -> Report:
     """Run the script on a ready cluster of echo workers."""
-    report = Report()
+    report = Report(await admin.page_size())
     prompt = (await api.tokenize(demo_text()))[:600]
     workers = sorted(cluster.workers)
 

@@ -12,7 +12,6 @@ from rich.table import Table
 from cli.demo.api_client import Answer, Served
 from cli.output import tier_label
 
-_PAGE_SIZE = 16
 _TIER_COLORS = {"none": "#b0413e", "gpu": "#2f6f4f", "ssd": "#3a6ea5", "object": "#7a5ea8"}
 
 
@@ -65,8 +64,9 @@ class Check:
 
 @dataclass
 class Report:
-    """The results of one run of the demo."""
+    """The results of one run of the demo, on workers whose KV cache pages hold `page_size` tokens."""
 
+    page_size: int
     turns: list[Turn] = field(default_factory=list)
     checks: list[Check] = field(default_factory=list)
 
@@ -86,7 +86,7 @@ class Report:
 
     def check_reuse(self, turn: Turn, *tiers: str) -> None:
         """Check that a turn took its history from exactly these tiers, and recomputed at most one page of it."""
-        limit = turn.served.prompt_tokens - turn.history_tokens + _PAGE_SIZE
+        limit = turn.served.prompt_tokens - turn.history_tokens + self.page_size
         computed = turn.served.computed_tokens
         self.check(f"{turn.name}: computes at most {limit} prompt tokens", computed <= limit, computed)
         sources = " and ".join(map(tier_label, tiers))
@@ -95,6 +95,7 @@ class Report:
     def to_json(self) -> dict[str, object]:
         return {
             "ok": self.ok,
+            "page_size": self.page_size,
             "turns": [turn.to_json() for turn in self.turns],
             "checks": [asdict(check) for check in self.checks],
         }

@@ -39,12 +39,12 @@ _MAX_TIE_FRACTION = 0.001
 class Scenario:
     """One run of the script. `home` is the worker that the router chooses for the first turn."""
 
-    def __init__(self, cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator) -> None:
+    def __init__(self, cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator, page_size: int) -> None:
         self._cluster = cluster
         self._api = api
         self._admin = admin
         self._narrate = narrate
-        self._report = Report()
+        self._report = Report(page_size)
         self._messages: list[dict[str, str]] = []
         self._chat_turns: list[Turn] = []
 
@@ -120,9 +120,11 @@ class Scenario:
             self._report.check_reuse(turn, "ssd")
             self._check_speedup(turn, cold, _MIN_SSD_SPEEDUP)
         _evict_from_os_cache(home.chunk_dir)
-        # The third turn ran on the other worker, so its KV cache is not on this worker's SSD.
+        # The third turn ran on the other worker, so any page that it completed is not on this worker's SSD.
+        second, third = (len(turn.answer.processed) // self._report.page_size for turn in self._chat_turns[1:])
+        tiers = ("ssd", "object") if third > second else ("ssd",)
         turn = await self._chat("chat, after restart", "What did Mary say about it?")
-        self._report.check_reuse(turn, "ssd", "object")
+        self._report.check_reuse(turn, *tiers)
 
     async def _check_exactness(self) -> None:
         self._narrate("[6/6] comparing every generated token with transformers")
@@ -163,6 +165,8 @@ class Scenario:
         self._report.check(f"{turn.name}: runs on {worker.name}", turn.served.worker == worker.name, turn.served.worker)
 
     def _check_speedup(self, turn: Turn, cold: Turn, minimum: int) -> None:
+        # Up to a page is computed again, which limits the speedup if pages are large.
+        minimum = min(minimum, cold.served.prompt_tokens // (2 * self._report.page_size))
         speedup = cold.answer.ttft_ms / turn.answer.ttft_ms
         expectation = f"{turn.name}: the first token comes at least {minimum} times sooner than cold"
         self._report.check(expectation, speedup >= minimum, round(speedup, 1))

@@ -171,7 +171,12 @@ class Cluster:
         self._progress("starting the ingress, loading the workers", 0.5)
         for model in self.model_folders:
             for _ in range(self.spec.workers):
-                self._spawn_worker(f"worker-{len(self.workers)}", model)
+                name = f"worker-{len(self.workers)}"
+                self._spawn_worker(name, model)
+                if self.spec.engine == "vllm" and self.spec.device != "cpu":
+                    # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
+                    self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
+                    await self.workers[name].child.wait_started()
         self._spawn_ingress()
         for count, worker in enumerate(self.workers.values(), 1):
             await worker.child.wait_started()

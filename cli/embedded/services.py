@@ -13,7 +13,7 @@ from cli.embedded.ports import free_ports
 
 _PROBE_TIMEOUT_S = 5.0
 # A large model takes minutes to load, and routers and the ingress are not ready before the workers are.
-_READY_TIMEOUT_S = 600.0
+_READY_TIMEOUT_S = 1_800.0
 # A stopping worker first publishes the KV cache of which it has the only copy.
 _STOP_TIMEOUT_S = 40.0
 

@@ -10,7 +10,7 @@ DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
 """`cpu` or `cuda`. Tests run in float32 on both, because they compare tokens exactly."""
 
 VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
-"""The interpreter that has vLLM. Tests marked `vllm` are reported as unsupported if it does not exist."""
+"""The interpreter that has vLLM. Tests marked `vllm` are reported as unsupported if the default one does not exist."""
 
 VLLM_BLOCK_SIZE = 32
 """The smallest block size that vLLM supports on both devices."""
@@ -28,4 +28,6 @@ def vllm_settings(arguments: str = "") -> dict[str, str]:
         "dtype": "float32",
         "page_size": str(VLLM_BLOCK_SIZE),
         "kv_cache_bytes": "512MiB",
+        # vLLM starts only if this share of the GPU is free, and tests run several engines at once.
+        "gpu_memory_utilization": "0.1",
     }
