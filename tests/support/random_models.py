@@ -26,6 +26,11 @@ _CONFIG = {
     "eos_token_id": 1,
     "bos_token_id": 2,
 }
+SLIDING_WINDOW_MODEL = {
+    "model_type": "gemma3_text",
+    "sliding_window": 300,
+    "layer_types": ["sliding_attention", "full_attention", "sliding_attention"],
+}
 
 
 def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -> Path:

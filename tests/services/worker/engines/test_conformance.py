@@ -6,13 +6,16 @@ To test a new engine, add it to `MODEL_ENGINES` and the `engine_factory` fixture
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import threading
 from contextlib import AsyncExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
+from cli.embedded.models import DEMO_MODEL, default_cache
 from libs.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -32,10 +35,14 @@ from services.worker.engines.base import (
 from services.worker.engines.echo.engine import EchoEngine
 from services.worker.engines.native.factory import build_native_engine
 from services.worker.engines.native.model.load import load
+from services.worker.engines.vllm.engine import VllmEngine
 from services.worker.models.tiny import write_tiny
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, prompt
+from tests.services.worker.engines.vllm.shared_host import shared_host
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
+from tests.support.engines import DEVICE, vllm_settings
+from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 
 SETTINGS = WorkerSettings(
     lanes=4,
@@ -46,17 +53,35 @@ SETTINGS = WorkerSettings(
     echo_prefill_ms=0.001,
     echo_decode_ms=0.1,
 )
-MODEL_ENGINES = ["native"]
+MODEL_ENGINES = [
+    "native",
+    pytest.param("vllm", marks=pytest.mark.vllm),
+    pytest.param("vllm-smollm2", marks=[pytest.mark.vllm, pytest.mark.slow]),
+]
 needs_model = pytest.mark.parametrize("engine_factory", MODEL_ENGINES, indirect=True)
 
 
+def settings_for_vllm(name: str, folder: Path) -> WorkerSettings:
+    """Return settings with a cache of about 2,700 tokens."""
+    if name == "vllm-smollm2":
+        model = {"model": DEMO_MODEL, "cache_dir": default_cache(), "kv_cache_bytes": "120MiB"}
+    else:
+        model = {"model": str(write_random_model(folder, **SLIDING_WINDOW_MODEL)), "kv_cache_bytes": "4MiB"}
+    return WorkerSettings(**SETTINGS.model_dump(exclude_unset=True) | vllm_settings() | model, max_context=2_048)
+
+
 @pytest.fixture(scope="module", params=[*MODEL_ENGINES, "echo"])
-def engine_factory(request, tmp_path_factory):
-    if request.param == "echo":
-        return partial(EchoEngine, SETTINGS)
+async def engine_factory(request, tmp_path_factory):
+    """A function that builds an engine with an empty cache. It may close the previous engine."""
     folder = tmp_path_factory.mktemp("models") / "tiny"
-    write_tiny(folder)
-    return partial(build_native_engine, SETTINGS, folder, load(folder, "cpu"))
+    if request.param == "echo":
+        yield partial(EchoEngine, SETTINGS)
+    elif request.param == "native":
+        write_tiny(folder)
+        yield partial(build_native_engine, SETTINGS, folder, load(folder, DEVICE, "float32"))
+    else:
+        async with shared_host(settings_for_vllm(request.param, folder)) as new_engine:
+            yield new_engine
 
 
 @pytest.fixture
@@ -65,8 +90,9 @@ async def new_driver(engine_factory):
     drivers: list[Driver] = []
     async with AsyncExitStack() as cleanup:
 
-        def start() -> Driver:
-            drivers.append(Driver(engine_factory()))
+        async def start() -> Driver:
+            engine = engine_factory()
+            drivers.append(Driver(await engine if inspect.isawaitable(engine) else engine))
             cleanup.push_async_callback(drivers[-1].engine.aclose)
             return drivers[-1]
 
@@ -80,7 +106,7 @@ async def new_driver(engine_factory):
 
 @pytest.fixture
 async def driver(new_driver) -> Driver:
-    return new_driver()
+    return await new_driver()
 
 
 async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) -> None:
@@ -98,14 +124,15 @@ async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) 
 
 
 async def test_events_follow_the_documented_order(driver: Driver) -> None:
-    run = await driver.generate(prompt(500), 40, sampling=Sampling(logprobs=2))
+    page = driver.info.page_size
+    run = await driver.generate(prompt(500), 24 + page, sampling=Sampling(logprobs=2))
     milestones = run.events_of(JobStarted | PrefillFinished | TokensGenerated | JobEnded)
     order = [event_type for event_type, _ in itertools.groupby(map(type, milestones))]
     assert order == [JobStarted, PrefillFinished, TokensGenerated, JobEnded]
     assert run.events[-1] == JobEnded(run.assignment, FinishReason.LENGTH)
-    assert (run.computed_tokens, len(run.tokens)) == (500, 40)
+    assert (run.computed_tokens, len(run.tokens)) == (500, 24 + page)
     assert all(len(event.logprobs) == len(event.tokens) for event in run.events_of(TokensGenerated))
-    assert [(chunk.start, chunk.end) for chunk in run.ranges] == [(0, 256), (256, 512), (512, 528)]
+    assert [(chunk.start, chunk.end) for chunk in run.ranges] == [(0, 256), (256, 512), (512, 512 + page)]
     expected = stored_chain(driver.info.model, prompt(500) + run.tokens[:-1])
     assert [chunk.hash for chunk in run.ranges] == [entry.chunk.hash for entry in expected]
 
@@ -118,7 +145,8 @@ async def test_a_stop_token_is_reported_and_ends_the_job(driver: Driver) -> None
 async def test_a_sampled_stream_resumes_identically_on_another_engine(driver: Driver, new_driver) -> None:
     sampling = Sampling(temperature=0.9, frequency_penalty=0.8, seed=7)
     whole = await driver.generate(prompt(40), 16, sampling=sampling)
-    resumed = await new_driver().generate(prompt(40) + whole.tokens[:6], 10, sampling=sampling, output_start=40)
+    other = await new_driver()
+    resumed = await other.generate(prompt(40) + whole.tokens[:6], 10, sampling=sampling, output_start=40)
     assert resumed.tokens == whole.tokens[6:]
 
 
@@ -244,7 +272,7 @@ async def test_captured_chunks_replace_prefill_on_another_engine(
     original = await driver.generate(tokens, 8)
     objects = await driver.checkpoint(original)
 
-    other, chain = new_driver(), stored_chain(driver.info.model, tokens)
+    other, chain = await new_driver(), stored_chain(driver.info.model, tokens)
     run = other.reserve(tokens, 8, chain=chain)
     assert run.reservation == Reservation(0, chain)
     await other.load(run, other.engine.plan_load(run.assignment, chain)[:available_chunks], objects)
@@ -292,6 +320,10 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
     # The checkpoints are still pending, which must not protect the prefix from eviction.
     for filler in driver.fill_cache():
         engine.release(filler.assignment)
+    if isinstance(engine, VllmEngine):  # It evicts a block when it needs it, not when the block is reserved.
+        for seed in range(1, 5):
+            for chunk in (await driver.generate(prompt(768, seed), 1)).ranges:
+                engine.settle_checkpoint(chunk, durable=True)
     assert digest in engine.residency_since(cached.version).removed
     assert list(engine.take_evicted()) == run.ranges
     assert await asyncio.to_thread(engine.capture, run.ranges[0]) is None

@@ -1,0 +1,114 @@
+"""Mixed traffic on a nearly full cache with a slow object store makes vLLM preempt no request and leak no block."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter, deque
+
+import pytest
+
+from libs.controller.protocol import DeclineReason, ResultStatus, Sampling
+from libs.controller.worker.machine import Phase
+from services.worker.engines.vllm.factory import load_vllm_engine
+from services.worker.settings import WorkerSettings
+from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
+from tests.services.worker.kv_transfer.support.faults import sampled
+from tests.support.engines import vllm_settings
+from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
+
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+
+CLIENTS = 10
+PHASES = (Phase.RESTORING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
+
+
+class Traffic:
+    """New prompts, agents with a common prefix, repeats, scored prompts, and follow-ups that need a restore."""
+
+    def __init__(self, worker: ModelWorker) -> None:
+        self.counts: Counter[str] = Counter()
+        self.min_free_blocks = worker.engine.last_update.free_blocks
+        self._worker, self._rng = worker, random.Random(17)
+        self._finished: deque[Turn] = deque(maxlen=40)
+        self._common_prefix = self._tokens(600, 600)
+        self._repeated = [self._tokens(length, length) for length in (64, 300, 512)]
+        self._first_logprobs: dict[tuple[int, ...], float] = {}
+
+    async def run_client(self, goal: Counter[str]) -> None:
+        while not self.counts >= goal:
+            turn = await self._admit()
+            turn.on_tokens = self._note_free_blocks
+            if self._rng.random() < 0.2:
+                await self._cancel(turn)
+            if await turn.status() is not ResultStatus.CANCELLED:
+                self._check(await turn)
+            self.counts["requests"] += 1
+
+    async def _admit(self) -> Turn:
+        kind, chain, sampling = self._rng.random(), (), Sampling(logprobs=1)
+        if kind < 0.2:
+            prompt = self._common_prefix + self._tokens(1, 60)
+        elif kind < 0.35:
+            prompt = self._rng.choice(self._repeated)
+            sampling = Sampling(logprobs=1, prompt_logprobs=int(kind < 0.23))
+        elif kind < 0.7 and self._finished:
+            previous = self._rng.choice(self._finished)
+            prompt = self._rng.choice([previous.request.tokens, previous.tokens + self._tokens(1, 30)])
+            chain = tuple(entry for entry in await self._worker.lookup(previous) if entry.chunk.end < len(prompt))
+        else:
+            prompt = self._tokens(1, self._rng.choice([100, 400, 1_200]))
+        new_tokens = self._rng.randint(1, self._rng.choice([8, 8, 80]))
+        while True:
+            turn = self._worker.submit(prompt, new_tokens, chain, tenant_salt=SALT, sampling=sampling)
+            if turn.reply.accepted:
+                return turn
+            assert turn.reply.reason is DeclineReason.INSUFFICIENT_PAGES
+            self.counts["declines"] += 1
+            await asyncio.sleep(0.03)
+
+    async def _cancel(self, turn: Turn) -> None:
+        machine, skipped = self._worker.machine, PHASES[: self._rng.randrange(len(PHASES))]
+        await until(lambda: machine.phase(turn.assignment) not in skipped)
+        if self._rng.random() < 0.5:
+            await asyncio.sleep(self._rng.uniform(0, 0.05))
+        self.counts[f"cancelled {machine.phase(turn.assignment).name}"] += 1
+        self._worker.interpreter.cancel(turn.assignment)
+
+    def _check(self, turn: Turn) -> None:
+        assert len(turn.output) == turn.request.max_new_tokens
+        logprob = turn.logprobs[0].logprob
+        assert logprob == pytest.approx(self._first_logprobs.setdefault(turn.request.tokens, logprob), abs=2e-3)
+        self.counts["restores"] += turn.usage.restored_tokens > 0
+        if len(turn.tokens) < 1_300:
+            self._finished.append(turn)
+
+    def _note_free_blocks(self) -> None:
+        self.min_free_blocks = min(self.min_free_blocks, self._worker.engine.last_update.free_blocks)
+
+    def _tokens(self, shortest: int, longest: int) -> list[int]:
+        return self._rng.choices(range(6, 500), k=self._rng.randint(shortest, longest))
+
+
+@pytest.mark.parametrize("config", [{}, SLIDING_WINDOW_MODEL], ids=["full-attention", "sliding-window"])
+async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
+    # The cache holds about 2,700 tokens, which is less than the clients need.
+    sizes = {"kv_cache_bytes": "4MiB", "max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 256}
+    model = str(write_random_model(tmp_path, **config))
+    settings = WorkerSettings(**DEFAULT_SETTINGS | vllm_settings() | stores | sizes, model=model, staging_bytes="2MiB")
+    goal = Counter(requests=5_000 if soak else 500, restores=20, declines=20)
+    goal.update(f"cancelled {phase.name}" for phase in PHASES)
+    engine = await load_vllm_engine(settings)
+    async with serve(ModelWorker, settings, engine, stores=True) as worker:
+        traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks
+        with sampled(worker.storage.tiers.store, "put", lambda: time.sleep(0.15)):
+            await asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+        assert traffic.min_free_blocks <= total_blocks // 20, "the cache was nearly full"
+        assert worker.storage.checkpointer.status().deferred, "checkpoints waited for the store"
+
+        await until(lambda: worker.interpreter.idle and not worker.storage.checkpointer.status().pending)
+        await until(lambda: engine.last_update.free_blocks == total_blocks)
+        assert_no_pages_in_use(engine)
+        assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["capacity"]
