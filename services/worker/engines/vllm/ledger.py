@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 
 from libs.controller.protocol import DeclineReason, Pages
 from services.worker.engines.base import AdmissionError
-from services.worker.engines.vllm.host.protocol import Ready
+from services.worker.engines.vllm.host.protocol import MIN_WINDOW_TOKENS, Ready
 
 _DECODE_TOKENS_IN_FLIGHT = 2  # vLLM schedules a step while the previous one runs.
 
@@ -102,7 +102,7 @@ class BlockLedger:
         for name, window in self._windows.items():
             peak = self._ready.max_job_pages[name]
             if peak < self._num_pages(self._ready.max_model_len):  # Otherwise vLLM may be keeping every page.
-                peak = min(peak, self._num_pages(window + _DECODE_TOKENS_IN_FLIGHT) + 1)
+                peak = min(peak, self._num_pages(max(window, MIN_WINDOW_TOKENS) + _DECODE_TOKENS_IN_FLIGHT) + 1)
             blocks += min(account.pages, peak) * self._ready.blocks_per_page[name]
         self._private_blocks += blocks - account.window_blocks
         account.window_blocks = blocks

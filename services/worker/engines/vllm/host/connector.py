@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import select
 import socket
 import threading
 import traceback
@@ -111,14 +110,6 @@ class Ranks:
     def wait_for_copy(self) -> bool:
         """Wait for the oldest copy, and return whether it succeeded on every rank."""
         return all(self._receive_from_all())
-
-    def watch(self) -> None:
-        """Raise when a rank exits. vLLM notices too, but first waits several seconds for the other ranks."""
-        poller = select.poll()
-        for channel in self._channels:
-            poller.register(channel.socket, select.POLLRDHUP)
-        poller.poll()
-        raise ConnectionError("a vLLM rank has exited")
 
     def _receive_from_all(self) -> list[Any]:
         answers = [channel.receive() for channel in self._channels]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import bisect
 import math
+import multiprocessing.connection
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -22,7 +23,7 @@ from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.exceptions import VLLMValidationError
 from vllm.logger import configure_logging_if_needed
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
-from vllm.transformers_utils.config import iter_rope_parameters
+from vllm.transformers_utils.config import iter_rope_parameters, maybe_register_config_serialize_by_value
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 from vllm.v1 import kv_cache_interface as cache_specs
@@ -37,7 +38,14 @@ from libs.continuation.layout import DTYPES, LayerSpec
 from libs.controller.protocol import FinishReason, GenerationRequest
 from services.worker.engines.vllm.host.masks import JobMasks
 from services.worker.engines.vllm.host.model import LayerFacts, ModelFacts, check_model, unstorable
-from services.worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, Ready, StartError, page_keys
+from services.worker.engines.vllm.host.protocol import (
+    KEY_BYTES,
+    MIN_WINDOW_TOKENS,
+    ModelDescription,
+    Ready,
+    StartError,
+    page_keys,
+)
 from services.worker.engines.vllm.host.rank import Layer, RankCache
 
 # --- Engine arguments ---
@@ -81,6 +89,14 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         return False, None
 
 
+def watch_ranks() -> NoReturn:
+    """Raise when a rank's process exits. vLLM can miss that during start-up, and later takes seconds to act on it."""
+    ranks: set[Any] = set()
+    while not multiprocessing.connection.wait([rank.sentinel for rank in ranks], timeout=1.0):
+        ranks.update(child for child in multiprocessing.active_children() if child.name.startswith("VllmWorker"))
+    raise ChildProcessError("a vLLM rank has exited")
+
+
 class Rows(NamedTuple):
     """The token positions [start, end) that a step computes for a job."""
 
@@ -103,6 +119,7 @@ class Core:
 
     def __init__(self, config: Any) -> None:
         self.config = config
+        maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
         self.engine = EngineCore(config, Executor.get_class(config), log_stats=False)
         if not config.cache_config.enable_prefix_caching:
             raise StartError("vLLM cannot cache prefixes of this model, which Segue depends on: choose another model")
@@ -113,6 +130,10 @@ class Core:
         self.rank_count: int = config.parallel_config.world_size
         self.pool = VllmBlockPool(self._scheduler)
         self.preemptions = 0
+        for manager in self._managers:
+            if (extra := MIN_WINDOW_TOKENS - getattr(manager, "sliding_window", MIN_WINDOW_TOKENS)) > 0:
+                manager.extra_retained_tokens += extra
+                manager.max_admission_blocks_per_request += math.ceil(extra / manager.block_size)
 
     def describe(self, model: ModelDescription) -> Ready:
         blocks_per_page, max_job_pages = {}, {}

@@ -40,6 +40,8 @@ if TYPE_CHECKING:  # It needs numpy, and the host must be able to report an inte
 
 VLLM_VERSION = "0.32.0"
 SLOT_TOKENS = 256  # A staging slot holds one chunk.
+# A job keeps this much of a shorter sliding window, so that a chunk is still whole for a while after its last token.
+MIN_WINDOW_TOKENS = 2 * SLOT_TOKENS
 KEY_BYTES = 32
 HEADER = struct.Struct("<I")  # The length of the message that follows.
 
@@ -105,7 +107,7 @@ class Ready:
         total_blocks: Usable blocks in the one pool that all layer groups share.
         blocks_per_page: Blocks that one page takes, by layer group.
         max_job_pages: The most pages that a running job uses at once, by layer group. For a sliding window, this
-            covers the window and the tokens of the steps in flight.
+            covers the window, or `MIN_WINDOW_TOKENS` if that is more, and the steps in flight.
     """
 
     model: ModelDescription

@@ -57,6 +57,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
     check_arguments(given, required)
     config = internals.create_config(given | required)
     check_model(internals.model_facts(config))
+    _start_thread(internals.watch_ranks)
     core = internals.Core(config)
     if protocol.SLOT_TOKENS % core.page_size:
         raise protocol.StartError(
@@ -94,8 +95,8 @@ class Server:
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""
-        for loop in (self._read_commands, self._finish_copies, self._ranks.watch):
-            threading.Thread(target=_run_or_exit, args=(loop,), name=loop.__name__, daemon=True).start()
+        _start_thread(self._read_commands)
+        _start_thread(self._finish_copies)
         _run_or_exit(self._run_steps)  # The device was set up on this thread.
 
     # --- The commands and copies threads ---
@@ -252,6 +253,10 @@ class Server:
                 self._releasing.remove(holder)
                 self._pages.release(holder)
                 self._events.append(protocol.Released(holder))
+
+
+def _start_thread(loop: Callable[[], None]) -> None:
+    threading.Thread(target=_run_or_exit, args=(loop,), name=loop.__name__, daemon=True).start()
 
 
 def _run_or_exit(loop: Callable[[], None]) -> None:

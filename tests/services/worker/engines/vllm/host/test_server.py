@@ -1,0 +1,203 @@
+"""The host's promises, on real vLLM with two ranks, a sliding window, and async scheduling as on a GPU."""
+
+import hashlib
+import itertools
+import os
+import random
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+
+from services.worker.engines.vllm.host import protocol
+from tests.services.worker.engines.vllm.host.driver import Host, is_running, running_host, wait_until
+from tests.support.engines import DEVICE, VLLM_PYTHON
+from tests.support.random_models import write_random_model
+
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+
+PAGE = 32
+ROOT = hashlib.sha256(b"tenant").digest()
+ARGUMENTS = (
+    f"--dtype float32 --enforce-eager -tp 2 --block-size {PAGE} --max-model-len 2048 --max-num-batched-tokens 128 "
+    "--num-gpu-blocks-override 121 --kv-cache-memory-bytes 100M --gpu-memory-utilization 0.1"
+)
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+# A vLLM plugin. The CPU platform turns async scheduling off only because it gains nothing from it.
+ASYNC_PLUGIN = """
+def register():
+    from vllm.platforms.cpu import CpuPlatform
+    update = CpuPlatform.check_and_update_config
+    def keep_async(config):
+        update(config)
+        config.scheduler_config.async_scheduling = True
+    CpuPlatform.check_and_update_config = staticmethod(keep_async)
+"""
+job_ids = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def shared_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    if DEVICE == "cuda" and torch.cuda.device_count() < 2:
+        pytest.skip("unsupported: two ranks need two GPUs")
+    layers = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 128}
+    model = write_random_model(tmp_path_factory.mktemp("model"), "gemma3_text", **layers)
+    plugin = tmp_path_factory.mktemp("plugin")
+    (plugin / "keep_async.py").write_text(ASYNC_PLUGIN)
+    (metadata := plugin / "keep_async-1.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Name: keep_async\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text("[vllm.general_plugins]\nkeep_async = keep_async:register\n")
+    with running_host(VLLM_PYTHON, {**os.environ, **ENVIRONMENT, "PYTHONPATH": str(plugin)}) as host:
+        assert isinstance(host.start(model, ARGUMENTS), protocol.Ready), host.ready
+        yield host
+
+
+@pytest.fixture
+def host(shared_host: Host) -> Iterator[Host]:
+    """The shared host, which each test must leave without a preemption or a leaked block."""
+    shared_host.updates.clear()
+    yield shared_host
+    clear_cache(shared_host)
+    last = shared_host.updates[-1]
+    assert (last.free_blocks, last.preemptions, shared_host.resident) == (120, 0, set())
+
+
+def clear_cache(host: Host) -> None:
+    host.ask(protocol.Ping(clear_cache=True), protocol.Pong)
+
+
+def prompt(length: int) -> tuple[int, ...]:
+    return tuple(random.Random(length).choices(range(10, 500), k=length))
+
+
+def pages(host: Host, tokens: tuple[int, ...], chunk: int) -> protocol.PageKeys:
+    keys = protocol.page_keys(ROOT, tokens[: (chunk + 1) * 256], PAGE)[chunk * 256 // PAGE :]
+    return dict.fromkeys(host.ready.blocks_per_page, keys)
+
+
+def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = ROOT) -> int:
+    job = next(job_ids)
+    host.send(protocol.Submit(job, root, tokens, len(tokens), new_tokens))
+    host.send(protocol.Release(job))
+    return job
+
+
+def answer(host: Host, job: int) -> tuple[int, ...]:
+    host.wait(protocol.Released, holder=job)
+    assert [ended.error for ended in host.events(protocol.Ended, job=job)] == [""]
+    return tuple(token for output in host.events(protocol.Output, job=job) for token in output.tokens)
+
+
+def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host) -> None:
+    tokens = prompt(1030)
+    job = submit(host, tokens, 12)
+    steps = itertools.count(1)
+    for chunk in range(4):
+        while not host.ask(protocol.Capture(chunk, pages(host, tokens, chunk)), protocol.Copied).groups:
+            host.wait(protocol.Stepped, next(steps))
+        assert host.events(protocol.Prefilled, job=job)[-1].end >= (chunk + 1) * 256
+    expected = answer(host, job)
+    clear_cache(host)
+    for chunk in range(4):
+        assert len(host.ask(protocol.Load(0, chunk, pages(host, tokens, chunk)), protocol.Copied).groups) == 2
+    clear_cache(host)  # The loaded pages are pinned.
+    host.ask(protocol.Release(0), protocol.Released)
+    before = host.updates[-1].prefilled_rows
+    assert answer(host, submit(host, tokens, 12)) == expected
+    assert host.updates[-1].prefilled_rows - before == 6
+
+
+def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> None:
+    tokens = prompt(50) + answer(host, submit(host, prompt(50), 15))
+    assert host.resident == {(group, key) for group, keys in pages(host, tokens, 0).items() for key in keys}
+    for root, cached in ((ROOT, 64), (bytes(32), 0)):
+        answer(host, job := submit(host, tokens, 1, root))
+        assert host.wait(protocol.Started, job=job).cached_tokens == cached
+
+
+@pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 13), (1200, 38 + 17)])
+def test_a_short_window_keeps_two_chunks_and_no_more(host: Host, length: int, blocks: int) -> None:
+    job = submit(host, prompt(length), 8)
+    host.wait(protocol.Output, 4, job=job)
+    assert 120 - host.updates[-1].free_blocks == blocks
+    answer(host, job)
+
+
+def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> None:
+    job = submit(host, prompt(20), 2000)
+    host.wait(protocol.Output, job=job)
+    host.send(protocol.Cancel(job))
+    host.wait(protocol.Released, holder=job)
+    stepped, ended, _ = host.updates[-1].events
+    assert isinstance(stepped, protocol.Stepped)
+    assert ended == protocol.Ended(job, cancelled=True)
+    assert host.updates[-1].free_blocks == 120
+
+
+def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host: Host) -> None:
+    jobs = [submit(host, prompt(length), 40) for length in range(28, 60)]
+    assert [len(answer(host, job)) for job in jobs] == [40] * len(jobs)
+    assert 1 < max(step.decode_rows for step in host.events(protocol.Stepped)) < len(jobs)
+
+
+def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> None:
+    for length in (256, 256, *range(257, 264)):
+        host.ask(protocol.Load(0, 0, pages(host, prompt(length), 0)), protocol.Copied)
+    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 8 + [False]
+    host.ask(protocol.Release(0), protocol.Released)
+
+
+def test_a_load_that_fails_in_the_ranks_caches_nothing(host: Host) -> None:
+    missing_slot = 99
+    assert not host.ask(protocol.Load(0, missing_slot, pages(host, prompt(256), 0)), protocol.Copied).groups
+    assert not host.resident
+
+
+def test_an_argument_of_the_http_server_is_refused(tmp_path: Path) -> None:
+    with running_host(VLLM_PYTHON, os.environ) as host:
+        assert "--vllm-args: unrecognized arguments: --port 80" in host.start(tmp_path, "--port 80").message
+
+
+def test_a_release_waits_for_the_load(host: Host) -> None:
+    rank = host.children()[-1]
+    os.kill(rank, signal.SIGSTOP)
+    host.send(protocol.Load(0, 0, pages(host, prompt(256), 0)))
+    host.send(protocol.Release(0))
+    first = host.ask(protocol.Release(-1), protocol.Released)
+    os.kill(rank, signal.SIGCONT)
+    assert (first.holder, host.updates[-1].free_blocks) == (-1, 120 - 16)
+    host.wait(protocol.Released, holder=0)
+
+
+def test_an_idle_host_sleeps(host: Host) -> None:
+    def steps_thread() -> list[str]:
+        status = Path(f"/proc/{host.pid}/status").read_text().splitlines()
+        return [line for line in status if "State" in line or "ctxt_switches" in line]
+
+    def slept() -> bool:
+        before = steps_thread()
+        time.sleep(0.3)
+        return "sleeping" in before[0] and steps_thread() == before
+
+    wait_until(slept)
+
+
+def test_every_port_is_on_loopback(host: Host) -> None:
+    files = {str(fd.readlink()) for pid in (host.pid, *host.children()) for fd in Path(f"/proc/{pid}/fd").iterdir()}
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    listening = {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files}
+    assert listening == {"0100007F"}
+
+
+def test_the_death_of_a_rank_leaves_nothing(shared_host: Host) -> None:
+    """This test must stay last."""
+    processes = [shared_host.pid, *shared_host.children()]
+    maps = "".join(Path(f"/proc/{pid}/maps").read_text() for pid in processes)
+    segments = {Path(word) for word in maps.split() if word.startswith("/dev/shm/")}
+    assert any(segment.exists() for segment in segments)
+    os.kill(processes[-1], signal.SIGKILL)
+    wait_until(lambda: not any(map(is_running, processes)))
+    assert not [segment for segment in segments if segment.exists()]
