@@ -77,7 +77,7 @@ class Ranks:
     """The host's end of the sockets to the ranks' copy threads."""
 
     def __init__(self, directory: Path) -> None:
-        self._listener = socket.create_server(str(directory / "ranks"), family=socket.AF_UNIX)  # type: ignore[arg-type]
+        self._listener = socket.create_server(str(directory / "ranks"), family=socket.AF_UNIX)
         self._listener.settimeout(_CONNECT_TIMEOUT_S)
         self._channels: list[Channel] = []
 

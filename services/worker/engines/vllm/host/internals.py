@@ -230,15 +230,21 @@ class Core:
         if not self._scheduler.running:
             return True
         reused = self._scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
-        return self.spare_blocks() >= sum(
+        needed: int = sum(
             self._blocks_to_finish(request, manager, table) + manager._get_num_evictable_blocks(table)
             for manager, table in zip(self._managers, reused, strict=True)
         )
+        return needed <= self.spare_blocks()
 
     def _blocks_to_finish(self, request: Any, manager: Any, table: Sequence[Any]) -> int:
         tokens = request.num_prompt_tokens + request.max_tokens - 1  # The last token is never computed.
         left_window = bisect.bisect_left(table, True, key=lambda block: not block.is_null)
-        peak: int = min(math.ceil(tokens / manager.block_size), left_window + self._max_blocks(manager))
+        at_once = self._max_blocks(manager)
+        decoding = request.num_computed_tokens - request.num_in_flight_tokens >= request.num_tokens - 1
+        if decoding and hasattr(manager, "sliding_window"):  # As in the ledger, it needs no room for prefill steps.
+            kept = manager.sliding_window + manager.extra_retained_tokens + self.engine.batch_queue_size
+            at_once = min(at_once, math.ceil(kept / manager.block_size) + 1)
+        peak: int = min(math.ceil(tokens / manager.block_size), left_window + at_once)
         return max(0, peak - len(table))
 
     def _max_blocks(self, manager: Any) -> int:

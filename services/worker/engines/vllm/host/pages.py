@@ -169,12 +169,10 @@ class PageCache:
         return blocks
 
     def _names(self, pages: PageKeys) -> list[BlockName]:
-        """Return the names of the pages' blocks, once each: layer groups may share a vLLM cache group."""
-        names = (
+        return [
             name
             for group, keys in pages.items()
             for key in keys
             for index in self._cache_groups[group]
             for name in self._pool.names(index, key)
-        )
-        return list(dict.fromkeys(names))
+        ]

@@ -142,8 +142,8 @@ def test_a_job_that_misses_its_prefix_is_charged_for_its_own_copy() -> None:
 
 
 def test_a_window_shrinks_after_prefill() -> None:
-    ledger = BlockLedger(make_ready((64,), blocks=100))
+    ledger = BlockLedger(make_ready((512,), blocks=100))
     ledger.reserve(1, 3_000, [])
-    assert ledger.available == 100 - 2 * 7
+    assert ledger.available == 100 - 2 * 21
     ledger.decoded(1, 3)
-    assert ledger.available == 100 - 2 * 4
+    assert ledger.available == 100 - 2 * 18

@@ -42,7 +42,7 @@ job_ids = itertools.count(1)
 @pytest.fixture(scope="module")
 def shared_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     if DEVICE == "cuda" and torch.cuda.device_count() < 2:
-        pytest.skip("unsupported: two ranks need two GPUs")
+        pytest.skip("unsupported here: two ranks need two GPUs")
     layers = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 128}
     model = write_random_model(tmp_path_factory.mktemp("model"), "gemma3_text", **layers)
     plugin = tmp_path_factory.mktemp("plugin")
@@ -148,6 +148,16 @@ def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> 
         host.ask(protocol.Load(0, 0, pages(host, prompt(length), 0)), protocol.Copied)
     assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 8 + [False]
     host.ask(protocol.Release(0), protocol.Released)
+
+
+def test_loads_get_exactly_the_blocks_that_a_decoding_job_will_not_need(host: Host) -> None:
+    job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 18 for the window.
+    host.wait(protocol.Output, job=job)
+    for length in (256, 257, 258, PAGE):
+        host.ask(protocol.Load(0, 0, pages(host, prompt(length), 0)), protocol.Copied)
+    host.ask(protocol.Cancel(job), protocol.Released)
+    host.ask(protocol.Release(0), protocol.Released)
+    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True, True, True, False]
 
 
 def test_a_load_that_fails_in_the_ranks_caches_nothing(host: Host) -> None:
