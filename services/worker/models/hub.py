@@ -39,6 +39,11 @@ _OPTIONAL = (
     "special_tokens_map.json",
     "chat_template.jinja",
     "additional_chat_templates/tool_use.jinja",
+    # Some quantized checkpoints describe their format outside config.json.
+    "hf_quant_config.json",
+    "quant_config.json",
+    "quantization_config.json",
+    "quantize_config.json",
     _WEIGHTS_INDEX,
 )
 _LOOKUP_TIMEOUT_S = 30.0
