@@ -1,0 +1,27 @@
+"""A model as vLLM would describe it."""
+
+from pathlib import Path
+
+from services.worker.engines.vllm.host.model import ModelFacts
+
+MODEL = ModelFacts(
+    folder=Path("/models/llama"),
+    config={"model_type": "llama", "rope_parameters": {"rope_theta": 10_000.0}},
+    options={},
+    unstorable=(),
+    ropes=(),
+    trained_positions=8192,
+    max_model_len=4096,
+    auto_max_model_len=False,
+    in_transformers=False,
+    remote_code=False,
+    load_format="auto",
+    device="cuda",
+    dtype="bfloat16",
+    head_dtype="bfloat16",
+    kv_dtype="auto",
+    quantization=None,
+    runner="v2",
+    ranks=1,
+    kv_heads=4,
+)
