@@ -92,7 +92,7 @@ async def _open_storage(
     from services.worker.kv_transfer.storage import open_storage, storage_settings
 
     storage = await open_storage(
-        storage_settings(settings),
+        storage_settings(settings, engine.describe().layout),
         engine=engine,
         layout=engine.describe().layout,
         catalog=catalog,

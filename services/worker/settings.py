@@ -125,13 +125,29 @@ class WorkerSettings(ServiceSettings):
     s3_secret_key: Annotated[SecretStr, OBJECT_STORE] = Field(SecretStr(""), description="S3 secret key")
     s3_region: Annotated[str, OBJECT_STORE] = Field("us-east-1", description="Region used to sign S3 requests")
 
-    staging_bytes: Annotated[ByteSize, TRANSFER] = Field(
-        ByteSize(256 << 20), ge=0, description="Maximum bytes of host memory for checkpoints waiting to be uploaded"
+    upload_concurrency: Annotated[int, TRANSFER] = Field(
+        4, ge=1, le=128, description="Maximum chunks being uploaded to the object store at once"
     )
-    fetch_bytes: Annotated[ByteSize, TRANSFER] = Field(
-        ByteSize(256 << 20),
+    upload_bytes_per_s: Annotated[ByteSize, TRANSFER] = Field(
+        ByteSize(0), ge=0, description="Maximum average bytes uploaded per second, except during a drain; 0: no limit"
+    )
+    fetch_concurrency: Annotated[int, TRANSFER] = Field(
+        4,
+        ge=1,
+        le=128,
+        description="Maximum chunk objects being read at once from peers and S3, and as many from RAM and SSD",
+    )
+    staging_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
+        None,
+        ge=0,
+        description="Maximum bytes of host memory for checkpoints being captured or uploaded; "
+        "unset: upload_concurrency + 3 chunks, and at least 256 MiB",
+    )
+    fetch_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
+        None,
         ge=1 << 20,
-        description="Maximum bytes of host memory for fetched chunks waiting to be copied to the device",
+        description="Maximum bytes of host memory for fetched chunks waiting to be copied to the device; "
+        "unset: fetch_concurrency + 1 chunks, and at least 256 MiB",
     )
     min_hedge_delay_ms: Annotated[float, TRANSFER] = Field(
         100.0,

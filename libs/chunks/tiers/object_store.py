@@ -117,7 +117,8 @@ class ObjectStoreTier:
 
     Args:
         config: The bucket and its credentials.
-        connections: Size of the connection pool and of the thread pool for range reads.
+        connections: Concurrent range reads, besides the one that each caller runs itself.
+        part_threads: The same for the parts of uploads.
         range_bytes: Approximate size of each range of a parallel read.
         part_bytes: Larger objects are written in parts of this size. S3 requires at least 5 MiB.
         max_attempts: Maximum attempts per request.
@@ -131,6 +132,7 @@ class ObjectStoreTier:
         config: S3Config,
         *,
         connections: int = 8,
+        part_threads: int = 4,
         range_bytes: int = 4 << 20,
         part_bytes: int = 16 << 20,
         max_attempts: int = 3,
@@ -140,9 +142,10 @@ class ObjectStoreTier:
         self.meter = CostMeter(_INITIAL_COST)
         self.counts = ObjectStoreCounts()
         self._range_bytes, self._part_bytes, self._max_attempts = range_bytes, part_bytes, max_attempts
-        self._client = S3Client(config, connections=connections, timeout_s=stall_timeout_s)
+        # The pool also keeps the connections of the callers' own threads.
+        self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
         self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
-        self._writers = ThreadPoolExecutor(max(2, connections // 2), thread_name_prefix="s3-part")
+        self._writers = ThreadPoolExecutor(part_threads, thread_name_prefix="s3-part")
         self._closed = False
 
     def check(self, timeout_s: float = 10.0) -> None:

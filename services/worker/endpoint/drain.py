@@ -71,6 +71,7 @@ class Drainer:
         deadline = time.monotonic() + grace_s
         log.info("draining", grace_s=grace_s, assignments=len(self._interpreter.machine))
         self._interpreter.drain()
+        self._checkpointer.begin_drain()
         if self._on_start is not None:
             await self._on_start()
         if not await self._wait_for_assignments(grace_s * (1 - _CHECKPOINT_SHARE)):

@@ -266,6 +266,7 @@ class Interpreter:
         except AdmissionError as error:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
+        self._checkpointer.note_prompt(offer.fingerprint, offer.request.tenant_salt, offer.request.tokens)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _send_reply(self, reply: OfferReply) -> None:

@@ -119,6 +119,14 @@ class Checkpointer(Protocol):
         """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+        """Report an admitted request's prompt. Unsaved chunks that it reuses are saved first, even if dropped."""
+        ...
+
+    def begin_drain(self) -> None:
+        """Lift the upload bandwidth limit, so that the backlog shrinks while the last requests finish."""
+        ...
+
     def status(self) -> CheckpointStatus:
         """Return the current backlog."""
         ...

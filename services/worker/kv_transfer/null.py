@@ -54,6 +54,12 @@ class _NullCheckpointer:
     def offer(self, token_range: CheckpointRange) -> None:
         self._engine.settle_checkpoint(token_range, durable=False)
 
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+        pass
+
+    def begin_drain(self) -> None:
+        pass
+
     def status(self) -> CheckpointStatus:
         return CheckpointStatus(pending=0, deferred=0)
 

@@ -7,6 +7,9 @@ from pathlib import Path
 
 from libs.s3.client import S3Config
 
+CACHE_THREADS = 2
+"""Captured chunks that are written to RAM and SSD concurrently."""
+
 
 @dataclass(frozen=True, slots=True)
 class SsdSettings:
@@ -49,16 +52,19 @@ class CheckpointSettings:
     Attributes:
         staging_bytes: Maximum host memory for chunks that are captured but not yet uploaded.
         max_pending: Maximum chunks in the queue.
-        timeout_s: A chunk is dropped if it is not durable this long after it was offered.
-        upload_threads: Chunks written concurrently.
-        put_timeout_s: Time limit for one attempt to upload an object.
+        timeout_s: A chunk is dropped if it waits this long for its upload, or is not durable this long after the
+            upload began. Reused chunks get longer.
+        upload_concurrency: Chunks uploaded concurrently.
+        upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
+        put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
         batch_size: Maximum chunks per catalog call. Requests are built on the event loop, so they must stay small.
     """
 
     staging_bytes: int = 256 << 20
     max_pending: int = 4_096
     timeout_s: float = 60.0
-    upload_threads: int = 2
+    upload_concurrency: int = 4
+    upload_bytes_per_s: int = 0
     put_timeout_s: float = 10.0
     batch_size: int = 16
 
@@ -89,7 +95,6 @@ class StorageSettings:
         ssd: The SSD tier, or None to run without one.
         ram_bytes: Capacity of the RAM tier, or 0 to run without one.
         fill_queue_bytes: Maximum bytes of restored objects waiting to be cached in RAM and on SSD.
-        s3_connections: Size of the object store's connection pool.
         max_peer_streams: Maximum objects being sent to other workers at once.
         startup_wait_s: How long to wait for the object store at startup.
         catalog_timeout_s: Time limit for one catalog call.
@@ -99,7 +104,6 @@ class StorageSettings:
     ssd: SsdSettings | None
     ram_bytes: int = 0
     fill_queue_bytes: int = 128 << 20
-    s3_connections: int = 8
     max_peer_streams: int = 8
     startup_wait_s: float = 30.0
     catalog_timeout_s: float = 3.0

@@ -28,12 +28,19 @@ from services.worker.kv_transfer.metrics import StorageCounts
 from services.worker.kv_transfer.promoter import Promoter
 from services.worker.kv_transfer.restore.costs import RestoreCosts
 from services.worker.kv_transfer.restore.restorer import ChunkRestorer
-from services.worker.kv_transfer.settings import CheckpointSettings, RestoreSettings, SsdSettings, StorageSettings
+from services.worker.kv_transfer.settings import (
+    CACHE_THREADS,
+    CheckpointSettings,
+    RestoreSettings,
+    SsdSettings,
+    StorageSettings,
+)
 from services.worker.kv_transfer.tiers.peer_server import PeerServer
 from services.worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
 from services.worker.settings import WorkerSettings
 
 _FINAL_FLUSH_TIMEOUT_S = 2.0
+_MIN_DEFAULT_BUDGET_BYTES = 256 << 20
 
 
 class StorageError(StartError):
@@ -142,8 +149,16 @@ async def open_storage(
     return Storage(settings, engine, layout, prefill, tiers, client, replicas, counts)
 
 
-def storage_settings(settings: WorkerSettings) -> StorageSettings:
-    """Extract the storage configuration from the worker's settings."""
+def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSettings:
+    """Extract the storage configuration from the worker's settings, and size unset budgets for the model's chunks."""
+
+    def budget(configured: int | None, chunks: int) -> int:
+        default = max(_MIN_DEFAULT_BUDGET_BYTES, chunks * max_encoded_bytes(layout, CHUNK_TOKENS))
+        return default if configured is None else int(configured)
+
+    # In each direction, one more chunk is being copied to or from the device.
+    fetch_bytes = budget(settings.fetch_bytes, settings.fetch_concurrency + 1)
+    staging_bytes = budget(settings.staging_bytes, settings.upload_concurrency + CACHE_THREADS + 1)
     url = urlsplit(settings.s3_endpoint)
     ssd = None
     if settings.chunk_dir is not None:
@@ -159,12 +174,18 @@ def storage_settings(settings: WorkerSettings) -> StorageSettings:
         ),
         ssd=ssd,
         ram_bytes=int(settings.ram_bytes),
+        fill_queue_bytes=fetch_bytes,
         max_peer_streams=settings.max_peer_streams,
         startup_wait_s=settings.startup_wait_s,
         restore=RestoreSettings(
-            fetch_bytes=int(settings.fetch_bytes),
+            read_threads=settings.fetch_concurrency,
+            fetch_bytes=fetch_bytes,
             slack_ms=settings.restore_slack_ms,
             min_hedge_delay_ms=settings.min_hedge_delay_ms,
         ),
-        checkpoint=CheckpointSettings(staging_bytes=int(settings.staging_bytes)),
+        checkpoint=CheckpointSettings(
+            staging_bytes=staging_bytes,
+            upload_concurrency=settings.upload_concurrency,
+            upload_bytes_per_s=int(settings.upload_bytes_per_s),
+        ),
     )

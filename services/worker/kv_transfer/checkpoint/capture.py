@@ -24,6 +24,11 @@ class StagedObject:
     data: memoryview
 
 
+def total_bytes(objects: Collection[StagedObject]) -> int:
+    """Return the memory that objects occupy."""
+    return sum(staged.data.nbytes for staged in objects)
+
+
 def max_header_bytes(group: LayerGroup) -> int:
     """Return an upper bound on the safetensors header of a layer group's objects."""
     return 1_024 + 256 * len(group.layers)
@@ -39,7 +44,7 @@ def max_encoded_bytes(layout: Layout, tokens: int, skip_groups: Collection[str] 
 
 
 class Capturer:
-    """Produces the objects of a chunk. It blocks, and runs on the checkpointer's single capture thread."""
+    """Produces the objects of a chunk. It blocks, and `capture` runs on the checkpointer's single capture thread."""
 
     def __init__(self, engine: KVConnector, layout: Layout, cache: LocalCache) -> None:
         self._engine = engine
@@ -53,11 +58,11 @@ class Capturer:
         """
         kv_by_group = self._engine.capture(token_range, skip_groups)
         if kv_by_group is None:
-            return self._read_from_cache(token_range, skip_groups)
+            return self.read_from_cache(token_range, skip_groups)
         return [_encode(token_range, self._layout.group(name), kv) for name, kv in kv_by_group.items()]
 
-    def _read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
-        """Recover an evicted chunk that an earlier attempt wrote to RAM or SSD but could not upload."""
+    def read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
+        """Read back and verify a chunk that was written to RAM or SSD but not uploaded. Any thread may call this."""
         objects: list[StagedObject] = []
         for group in self._layout.groups:
             if group.name in skip_groups:

@@ -1,13 +1,14 @@
 """Saves computed KV cache chunks in the background. Each chunk passes through four steps:
 
 1. **Look up** the chunk in the catalog, and skip the layer groups that are already stored.
-2. **Capture** it from the engine into *staging*, a bounded amount of host memory. Chunks wait in order for space.
-3. **Write** it to RAM and SSD, upload it to S3, and free its staging memory.
+2. **Capture** it from the engine into *staging*, a bounded amount of host memory, and write it to RAM and SSD.
+3. **Upload** it to S3, within the limits on concurrency and bandwidth and in the order of `queue`'s write policy.
 4. **Publish** it in the catalog. This comes last, so that a crash never leaves a record without its bytes.
 
 Catalog and S3 failures are retried until the chunk times out. Checkpoints never block admission, so a chunk can also be
-evicted before its capture. A dropped chunk has two more chances:
+evicted before its capture. A dropped chunk has three more chances:
 
+- *Reuse:* when a new prompt contains it, it is queued again, ahead of the chunks that were used only once.
 - *Backfill:* when a gap in a stored prefix is found, the engine offers the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
@@ -21,12 +22,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from libs.chunks.errors import TierError
+from libs.continuation.chain import CHUNK_TOKENS, plan, root
 from libs.continuation.hashing import tokens_sha256
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import Layout
@@ -37,12 +40,13 @@ from libs.supervision import run_to_completion, spawn
 from services.worker.engines.base import CheckpointRange, KVConnector
 from services.worker.kv_transfer.base import CheckpointStatus
 from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
-from services.worker.kv_transfer.checkpoint.capture import Capturer, StagedObject, max_encoded_bytes
+from services.worker.kv_transfer.checkpoint.capture import Capturer, StagedObject, max_encoded_bytes, total_bytes
+from services.worker.kv_transfer.checkpoint.limits import Staging, UploadPacer
 from services.worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
 from services.worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from services.worker.kv_transfer.metrics import CheckpointCounts
 from services.worker.kv_transfer.retry import RetryDelay
-from services.worker.kv_transfer.settings import CheckpointSettings
+from services.worker.kv_transfer.settings import CACHE_THREADS, CheckpointSettings
 from services.worker.kv_transfer.threads import background_executor
 from services.worker.kv_transfer.tiers.tier_set import TierSet
 
@@ -52,8 +56,9 @@ T = TypeVar("T")
 
 _EXPIRY_INTERVAL_S = 0.5
 _MAX_CACHE_ONLY_RANGES = 256
-_MAX_DRAIN_RETRIES = 4_096
-_RETRY_ON_DRAIN = frozenset({Outcome.TIMED_OUT, Outcome.ORPHAN, Outcome.QUEUE_FULL, Outcome.FAILED})
+_PUT_TIMEOUT_BYTES = 16 << 20
+_MAX_RETRYABLE = 4_096
+_RETRYABLE = frozenset({Outcome.TIMED_OUT, Outcome.ORPHAN, Outcome.QUEUE_FULL, Outcome.FAILED})
 # An immediate second attempt can fix these, unlike a stalled object store or a full queue.
 _BACKFILL_AFTER = frozenset(
     {Outcome.ORPHAN, Outcome.MISSING_PARENT, Outcome.EVICTED, Outcome.NOT_RESIDENT, Outcome.FAILED}
@@ -83,17 +88,21 @@ class ChunkCheckpointer:
         self._capturer = Capturer(engine, layout, tiers.local)
         self._tracer = CheckpointTracer()
         self._capture_executor = background_executor(1, "capture")
-        self._upload_executor = background_executor(settings.upload_threads, "upload")
-        self._staged_bytes = 0
-        # Chunks that were already in S3. They are copied to RAM and SSD when there is no other work.
+        self._cache_executor = background_executor(CACHE_THREADS, "cache-write")
+        self._max_uploads = _max_uploads(settings, layout)
+        self._upload_executor = background_executor(self._max_uploads, "upload")
+        self._staging = Staging(settings.staging_bytes, counts, can_spill=bool(tiers.local.tiers))
+        self._pacer = UploadPacer(settings.upload_bytes_per_s)
+        # Chunks that were already in S3. They are copied to RAM and SSD when nothing else awaits capture.
         self._cache_only: deque[CheckpointRange] = deque(maxlen=_MAX_CACHE_ONLY_RANGES)
-        self._drain_retries: OrderedDict[str, CheckpointRange] = OrderedDict()
+        self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
         self._closed = False
         self._tasks = {
             spawn(self._lookup_loop(), name="checkpoint lookup"),
             spawn(self._capture_loop(), name="checkpoint capture"),
+            spawn(self._upload_loop(), name="checkpoint upload"),
             spawn(self._publish_loop(), name="checkpoint publish"),
             spawn(self._expiry_loop(), name="checkpoint expiry"),
         }
@@ -107,6 +116,23 @@ class ChunkCheckpointer:
         else:
             self._apply(self._queue.offer(token_range, time.monotonic()))
 
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+        """Prefer the unsaved chunks that an admitted request reuses, and queue dropped ones again."""
+        if self._queue.all_durable:
+            return
+        hashes = [node.hash for node in plan(root(fingerprint, tenant_salt), tokens).nodes]
+        for chunk_hash in self._queue.mark_reused(hashes):
+            if (token_range := self._retryable.pop(chunk_hash, None)) is not None:
+                self._counts.reuse_retries += 1
+                self.offer(token_range)
+
+    def begin_drain(self) -> None:
+        """Lift the bandwidth limit for good, and give the backlog a new timeout."""
+        self._pacer = UploadPacer(0)
+        for checkpoint in self._queue.pending():
+            checkpoint.waiting_since = time.monotonic()
+        self._changed.set()
+
     def status(self) -> CheckpointStatus:
         """Return the current backlog."""
         pending = sum(len(checkpoint.offers) for checkpoint in self._queue.pending())
@@ -114,8 +140,10 @@ class ChunkCheckpointer:
 
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
-        retries = deque(self._drain_retries.values())
-        self._drain_retries.clear()
+        self.begin_drain()
+        # A full queue drops children before their parents, but parents must be offered first.
+        retries = deque(sorted(self._retryable.values(), key=lambda token_range: token_range.start))
+        self._retryable.clear()
         unsaved = self._dropped_during_drain = set[str]()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -138,7 +166,7 @@ class ChunkCheckpointer:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for executor in (self._capture_executor, self._upload_executor):
+        for executor in (self._capture_executor, self._cache_executor, self._upload_executor):
             await asyncio.to_thread(executor.shutdown)
         for checkpoint in self._queue.pending():
             self._settle(checkpoint, Outcome.CLOSED)
@@ -175,6 +203,7 @@ class ChunkCheckpointer:
     async def _capture_loop(self) -> None:
         while True:
             self._drop_evicted()
+            self._start_uploads()  # Otherwise a steady flow of captures could take all the memory that becomes free.
             checkpoint = self._queue.next_to_capture()
             if checkpoint is not None:
                 if reserved := self._reserve_staging(checkpoint.range, checkpoint.stored_groups):
@@ -183,13 +212,13 @@ class ChunkCheckpointer:
                 if not checkpoint.deferred:
                     checkpoint.deferred = True
                     self._counts.deferred += 1
-            elif self._cache_only and not self._queue:
-                await self._cache_durable_chunk(self._cache_only.popleft())
+            elif self._cache_only and (reserved := self._reserve_staging(self._cache_only[0])):
+                await self._cache_durable_chunk(self._cache_only.popleft(), reserved)
                 continue
             await self._wait_for_change()
 
     async def _stage(self, checkpoint: Checkpoint, reserved_bytes: int) -> None:
-        """Capture a chunk, and hand it and the staging memory it really uses to an upload task."""
+        """Capture a chunk, and hand it and the staging memory it really uses to a task that caches it."""
         checkpoint.stage = Stage.CAPTURING
         used_bytes = 0
         try:
@@ -203,24 +232,32 @@ class ChunkCheckpointer:
                 nothing_to_add = objects is not None and checkpoint.stored_groups
                 self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
             elif not checkpoint.settled:  # An ancestor may have been dropped during the capture.
-                used_bytes = sum(staged.data.nbytes for staged in objects)
+                used_bytes = checkpoint.size = total_bytes(objects)
                 self._counts.captured_bytes += used_bytes
                 self._tracer.record_capture(checkpoint.range, used_bytes)
-                checkpoint.stage = Stage.UPLOADING
-                task = spawn(self._write(checkpoint, objects, used_bytes), name=f"upload {checkpoint.range.hash[:12]}")
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                checkpoint.stage = Stage.CACHING
+                self._spawn(self._cache_chunk(checkpoint, objects), f"cache {checkpoint.range.hash[:12]}")
         finally:
             self._release_staging(reserved_bytes - used_bytes)
 
-    async def _cache_durable_chunk(self, token_range: CheckpointRange) -> None:
+    async def _cache_chunk(self, checkpoint: Checkpoint, objects: list[StagedObject]) -> None:
+        try:
+            await _run_on(self._cache_executor, partial(self._store_locally, objects))
+        except Exception as error:
+            self._fail(checkpoint, error)
+        finally:
+            if checkpoint.settled:
+                self._staging.release(checkpoint.size)
+            else:
+                checkpoint.stage = Stage.AWAITING_UPLOAD
+                self._staging.hold(checkpoint, objects)
+            self._changed.set()
+
+    async def _cache_durable_chunk(self, token_range: CheckpointRange, reserved_bytes: int) -> None:
         """Copy a chunk that needs no upload to RAM and SSD, so that its next restore is local."""
-        reserved_bytes = self._reserve_staging(token_range)
-        if not reserved_bytes:
-            return
         try:
             objects = await self._capture(token_range) or []
-            for key in await self._on_upload_thread(partial(self._store_locally, objects)):
+            for key in await _run_on(self._cache_executor, partial(self._store_locally, objects)):
                 self._cache.report_replica(key, pb.REPLICA_STATE_READY)
         except Exception as error:
             self._cache.counts.fills_dropped += 1
@@ -231,55 +268,87 @@ class ChunkCheckpointer:
     async def _capture(
         self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
     ) -> list[StagedObject] | None:
-        capture = partial(self._capturer.capture, token_range, skip_groups)
-        return await run_to_completion(asyncio.get_running_loop().run_in_executor(self._capture_executor, capture))
-
-    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> int:
-        """Reserve memory for a chunk. Return the bytes reserved, or 0 if it does not fit now."""
-        size = max_encoded_bytes(self._layout, token_range.end - token_range.start, skip_groups)
-        if self._staged_bytes + size > self._settings.staging_bytes:
-            return 0
-        self._staged_bytes += size
-        self._counts.staged_bytes = self._staged_bytes
-        return size
-
-    def _release_staging(self, size: int) -> None:
-        self._staged_bytes -= size
-        self._counts.staged_bytes = self._staged_bytes
-        self._changed.set()
-
-    # --- Step 3: write ---
-
-    async def _write(self, checkpoint: Checkpoint, objects: Sequence[StagedObject], staged_bytes: int) -> None:
-        retry = RetryDelay()
-        try:
-            checkpoint.on_ssd = await self._on_upload_thread(partial(self._store_locally, objects))
-            while checkpoint.record is None and not checkpoint.settled:
-                try:
-                    checkpoint.record = await self._on_upload_thread(partial(self._upload, checkpoint.range, objects))
-                except TierError:
-                    self._counts.put_failed += 1
-                    await retry.wait()
-            if not checkpoint.settled:
-                checkpoint.stage = Stage.UPLOADED
-        except Exception as error:
-            self._fail(checkpoint, error)
-        finally:
-            self._release_staging(staged_bytes)
-
-    async def _on_upload_thread(self, work: Callable[[], T]) -> T:
-        return await run_to_completion(asyncio.get_running_loop().run_in_executor(self._upload_executor, work))
+        return await _run_on(self._capture_executor, partial(self._capturer.capture, token_range, skip_groups))
 
     def _store_locally(self, objects: Sequence[StagedObject]) -> tuple[ObjectKey, ...]:
         """Write objects to RAM and SSD, and return the keys that reached the SSD."""
         return tuple(staged.key for staged in objects if self._cache.store(staged.key, staged.data))
 
-    def _upload(self, token_range: CheckpointRange, objects: Sequence[StagedObject]) -> Chunk:
+    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> int:
+        """Reserve memory for a chunk. Return the bytes reserved, or 0 if it does not fit now."""
+        size = max_encoded_bytes(self._layout, token_range.end - token_range.start, skip_groups)
+        return size if self._staging.reserve(size) else 0
+
+    def _release_staging(self, size: int) -> None:
+        self._staging.release(size)
+        self._changed.set()
+
+    # --- Step 3: upload ---
+
+    async def _upload_loop(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._start_uploads()):
+                    await self._wait_for_change()
+
+    def _start_uploads(self) -> float | None:
+        """Start the uploads that the limits allow. If bandwidth is the limit, return the seconds until the next."""
+        while self._counts.uploading < self._max_uploads:
+            now = time.monotonic()
+            if delay_s := self._pacer.delay_s(now):
+                return delay_s
+            if (checkpoint := self._queue.next_to_upload()) is None:
+                break
+            objects = self._staging.take(checkpoint)
+            if objects is None and not self._staging.reserve(checkpoint.size):
+                break
+            self._pacer.charge(checkpoint.size, now)
+            # The oldest chunk of a backlog is about to time out. Without a new timeout, every upload would be wasted.
+            checkpoint.stage, checkpoint.waiting_since = Stage.UPLOADING, now
+            self._counts.uploading += 1
+            self._spawn(self._upload(checkpoint, objects), f"upload {checkpoint.range.hash[:12]}")
+        return None
+
+    async def _upload(self, checkpoint: Checkpoint, objects: list[StagedObject] | None) -> None:
+        retry = RetryDelay()
+        try:
+            objects = objects or await self._read_spilled(checkpoint)
+            if not objects:
+                self._pacer.refund(checkpoint.size)
+                self._settle(checkpoint, Outcome.NOT_RESIDENT)
+                return
+            while checkpoint.record is None and not checkpoint.settled:
+                try:
+                    checkpoint.record = await _run_on(
+                        self._upload_executor, partial(self._put, checkpoint.range, objects)
+                    )
+                except TierError:
+                    self._counts.put_failed += 1
+                    await retry.wait()
+            if not checkpoint.settled:
+                checkpoint.on_ssd = tuple(staged.key for staged in objects if self._cache.is_on_ssd(staged.key))
+                checkpoint.stage = Stage.UPLOADED
+        except Exception as error:
+            self._fail(checkpoint, error)
+        finally:
+            self._counts.uploading -= 1
+            self._release_staging(checkpoint.size)
+
+    async def _read_spilled(self, checkpoint: Checkpoint) -> list[StagedObject] | None:
+        """Read a chunk back from RAM or SSD, or capture it again if they have evicted any of it."""
+        read = partial(self._capturer.read_from_cache, checkpoint.range, checkpoint.stored_groups)
+        objects = await _run_on(self._upload_executor, read)
+        if objects and total_bytes(objects) >= checkpoint.size:
+            return objects
+        return await self._capture(checkpoint.range, checkpoint.stored_groups)
+
+    def _put(self, token_range: CheckpointRange, objects: Sequence[StagedObject]) -> Chunk:
         """Upload objects to S3 and return the chunk's catalog record. It is safe to repeat after a `TierError`."""
         receipts: list[Receipt] = []
         for staged in objects:
             key, size = staged.key, staged.data.nbytes
-            stored = self._store.put(key, [staged.data], timeout_s=self._settings.put_timeout_s)
+            timeout_s = self._settings.put_timeout_s * max(1.0, size / _PUT_TIMEOUT_BYTES)
+            stored = self._store.put(key, [staged.data], timeout_s=timeout_s)
             receipts.append(Receipt(key.group, self._store.bucket, key.text, stored.etag, size, key.content_id))
         return Chunk(
             hash=token_range.hash,
@@ -350,7 +419,7 @@ class ChunkCheckpointer:
     def expire(self, now: float) -> None:
         """Drop the checkpoints that were evicted, or that have timed out by `now` on the monotonic clock."""
         self._drop_evicted()
-        for checkpoint in self._queue.overdue(now - self._settings.timeout_s):
+        for checkpoint in self._queue.overdue(now, self._settings.timeout_s):
             self._settle(checkpoint, Outcome.TIMED_OUT)
 
     def _drop_evicted(self) -> None:
@@ -374,9 +443,11 @@ class ChunkCheckpointer:
         for settlement in settlements:
             self._tracer.finish(settlement)
             self._count(settlement.outcome)
-            self._track_for_drain(settlement)
+            self._track_for_retry(settlement)
             self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
         # The first settlement is the cause; any others are its duplicates and descendants.
+        if settlements and not settlements[0].outcome.durable:
+            self._staging.discard_dropped()
         if settlements and settlements[0].outcome in _BACKFILL_AFTER:
             for settlement in settlements:
                 for token_range in self._engine.backfill(settlement.range):
@@ -398,19 +469,24 @@ class ChunkCheckpointer:
         counts.dropped_orphans += outcome is Outcome.ORPHAN
         counts.dropped_queue_full += outcome is Outcome.QUEUE_FULL
 
-    def _track_for_drain(self, settlement: Settlement) -> None:
+    def _track_for_retry(self, settlement: Settlement) -> None:
         chunk_hash, outcome = settlement.range.hash, settlement.outcome
         if outcome.durable:
-            self._drain_retries.pop(chunk_hash, None)
-        elif outcome in _RETRY_ON_DRAIN:
-            self._drain_retries[chunk_hash] = settlement.range
-            if len(self._drain_retries) > _MAX_DRAIN_RETRIES:
-                self._drain_retries.popitem(last=False)
+            self._retryable.pop(chunk_hash, None)
+        elif outcome in _RETRYABLE:
+            self._retryable[chunk_hash] = settlement.range
+            if len(self._retryable) > _MAX_RETRYABLE:
+                self._retryable.popitem(last=False)
         if self._dropped_during_drain is not None:
             if outcome.durable:
                 self._dropped_during_drain.discard(chunk_hash)
             else:
                 self._dropped_during_drain.add(chunk_hash)
+
+    def _spawn(self, work: Coroutine[object, object, None], name: str) -> None:
+        task = spawn(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _wait_for_change(self) -> None:
         """Sleep until the queue or the staging memory changes. Do not await between checking them and this call."""
@@ -420,3 +496,15 @@ class ChunkCheckpointer:
     async def _wait_until_empty(self) -> None:
         while self._queue:
             await self._wait_for_change()
+
+
+def _max_uploads(settings: CheckpointSettings, layout: Layout) -> int:
+    """Limit the concurrency so that stalled uploads leave staging memory for one capture."""
+    fitting = max(1, settings.staging_bytes // max_encoded_bytes(layout, CHUNK_TOKENS) - 1)
+    if fitting < settings.upload_concurrency:
+        log.warning("staging_bytes is too small for upload_concurrency; raise or unset it", concurrent_uploads=fitting)
+    return min(fitting, settings.upload_concurrency)
+
+
+async def _run_on(executor: Executor, work: Callable[[], T]) -> T:
+    return await run_to_completion(asyncio.get_running_loop().run_in_executor(executor, work))

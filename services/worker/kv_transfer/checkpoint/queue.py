@@ -1,6 +1,7 @@
 """Tracks each pending KV cache checkpoint through its stages. This module does no I/O and reads no clock.
 
-    OFFERED → LOOKING_UP → AWAITING_CAPTURE → CAPTURING → UPLOADING → UPLOADED → PUBLISHING → SETTLED
+    OFFERED → LOOKING_UP → AWAITING_CAPTURE → CAPTURING → CACHING
+            → AWAITING_UPLOAD → UPLOADING → UPLOADED → PUBLISHING → SETTLED
 
 A checkpoint is *settled* when its chunk is durable or dropped, which can happen at any stage. The rules are:
 
@@ -9,14 +10,22 @@ A checkpoint is *settled* when its chunk is durable or dropped, which can happen
 - A chunk is useless without its parent, so dropping one also drops its descendants as *orphans*. That includes
   descendants offered later, until the dropped chunk itself is offered again.
 
+The *write policy* matters when the object store cannot keep up. A chunk is *reused* if it appears in the prompt of a
+request that arrives after the chunk was first offered.
+
+- Reused chunks are captured and uploaded first. Otherwise the oldest goes first, so parents precede their children.
+- Reused chunks may wait several times as long before they time out.
+- A full queue makes room by dropping the end of the oldest prefix that was not reused.
+
 An *offer* here is the engine handing over a computed chunk to be saved. It is unrelated to a router's offer.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from cachetools import LRUCache
 
@@ -24,7 +33,8 @@ from libs.continuation.keys import ObjectKey
 from libs.controller.catalog_facts import Chunk
 from services.worker.engines.base import CheckpointRange
 
-_MAX_REMEMBERED_HASHES = 8_192
+_MAX_REMEMBERED_HASHES = 32_768
+_REUSED_TIMEOUT_FACTOR = 5
 
 
 class Stage(enum.Enum):
@@ -34,6 +44,8 @@ class Stage(enum.Enum):
     LOOKING_UP = "looking up"
     AWAITING_CAPTURE = "awaiting capture"
     CAPTURING = "capturing"
+    CACHING = "caching"
+    AWAITING_UPLOAD = "awaiting upload"
     UPLOADING = "uploading"
     UPLOADED = "uploaded"
     PUBLISHING = "publishing"
@@ -83,19 +95,23 @@ class Checkpoint:
 
     Attributes:
         offers: All offers of this chunk. The first one is captured.
-        offered_at: Time of the first offer, in seconds.
+        waiting_since: When its timeout began, in seconds: at the first offer, and again with its upload or a drain.
+        reused: Whether the write policy prefers this chunk.
         stored_groups: Layer groups that the lookup found in S3 already.
         deferred: Whether the chunk has had to wait for staging memory.
+        size: Total bytes of the captured objects.
         record: The catalog record to publish. Set after the upload.
         on_ssd: The uploaded objects that were also written to SSD.
         children: Queued chunks that directly follow this one.
     """
 
     offers: list[CheckpointRange]
-    offered_at: float
+    waiting_since: float
+    reused: bool = False
     stage: Stage = Stage.OFFERED
     stored_groups: frozenset[str] = frozenset()
     deferred: bool = False
+    size: int = 0
     record: Chunk | None = None
     on_ssd: tuple[ObjectKey, ...] = ()
     children: list[Checkpoint] = field(default_factory=list)
@@ -118,6 +134,7 @@ class CheckpointQueue:
         self._pending: dict[str, Checkpoint] = {}
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -127,20 +144,49 @@ class CheckpointQueue:
         return list(self._pending.values())
 
     def offer(self, token_range: CheckpointRange, now: float) -> list[Settlement]:
-        """Queue a chunk, or return its settlement if it is an orphan or the queue is full."""
+        """Queue a chunk, and return what was dropped: this chunk if it cannot be queued, or one that made room."""
         if (existing := self._pending.get(token_range.hash)) is not None:
             existing.offers.append(token_range)
             return []
         parent = self._pending.get(token_range.parent)
         is_orphan = parent is None and token_range.parent in self._dropped_hashes
+        reused = token_range.hash in self._reused_hashes
+        displaced = [] if is_orphan else self._make_room(parent, for_reused=reused)
         if is_orphan or len(self._pending) >= self._max_pending:
             self._mark_dropped(token_range.hash)
             return [Settlement(token_range, Outcome.ORPHAN if is_orphan else Outcome.QUEUE_FULL)]
         self._dropped_hashes.pop(token_range.hash, None)
-        checkpoint = self._pending[token_range.hash] = Checkpoint([token_range], now)
+        checkpoint = self._pending[token_range.hash] = Checkpoint([token_range], now, reused)
         if parent is not None:
             parent.children.append(checkpoint)
+        return displaced
+
+    def _make_room(self, parent: Checkpoint | None, *, for_reused: bool) -> list[Settlement]:
+        """If the queue is full, drop one chunk. Only a reused chunk displaces one that is not yet in RAM and on SSD."""
+        if len(self._pending) < self._max_pending:
+            return []
+        stages = (Stage.AWAITING_UPLOAD, *(_BEFORE_CAPTURE if for_reused else ()))
+        for checkpoint in self._pending.values():
+            expendable = not checkpoint.reused and checkpoint.stage in stages and checkpoint is not parent
+            if expendable and all(child.settled for child in checkpoint.children):
+                return self.settle(checkpoint, Outcome.QUEUE_FULL)
         return []
+
+    @property
+    def all_durable(self) -> bool:
+        """Whether no chunk is pending or remembered as dropped."""
+        return not self._pending and not self._dropped_hashes
+
+    def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
+        """Mark a new prompt's chunks as reused, up to the last pending or dropped one. Return the dropped ones."""
+        prefix = list(prompt_hashes)
+        while prefix and prefix[-1] not in self._pending and prefix[-1] not in self._dropped_hashes:
+            prefix.pop()
+        for chunk_hash in prefix:
+            self._reused_hashes[chunk_hash] = None
+            if (checkpoint := self._pending.get(chunk_hash)) is not None:
+                checkpoint.reused = True
+        return [chunk_hash for chunk_hash in prefix if chunk_hash in self._dropped_hashes]
 
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
         """Take the oldest offered chunk and a chain of its descendants, which one catalog lookup can cover."""
@@ -164,8 +210,15 @@ class CheckpointQueue:
         return []
 
     def next_to_capture(self) -> Checkpoint | None:
-        """Return the oldest checkpoint that awaits capture. The caller advances its stage up to UPLOADED."""
-        return next(self._in_stage(Stage.AWAITING_CAPTURE), None)
+        """Return the checkpoint to capture next. The caller advances its stage up to AWAITING_UPLOAD."""
+        return self._most_urgent(Stage.AWAITING_CAPTURE)
+
+    def next_to_upload(self) -> Checkpoint | None:
+        """Return the checkpoint to upload next. The caller advances its stage up to UPLOADED."""
+        return self._most_urgent(Stage.AWAITING_UPLOAD)
+
+    def _most_urgent(self, stage: Stage) -> Checkpoint | None:
+        return max(self._in_stage(stage), key=attrgetter("reused"), default=None)  # Ties go to the oldest.
 
     def start_publish(self, max_chunks: int) -> list[Checkpoint]:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
@@ -189,12 +242,13 @@ class CheckpointQueue:
             if not checkpoint.settled:
                 checkpoint.stage = _RETRY_STAGE[checkpoint.stage]
 
-    def overdue(self, offered_before: float) -> list[Checkpoint]:
-        """Return the checkpoints offered before a time, except one that the capture thread is reading."""
+    def overdue(self, now: float, timeout_s: float) -> list[Checkpoint]:
+        """Return the checkpoints that have timed out, except one that the capture thread is reading."""
         return [
             checkpoint
             for checkpoint in self._pending.values()
-            if checkpoint.offered_at < offered_before and checkpoint.stage is not Stage.CAPTURING
+            if now - checkpoint.waiting_since > timeout_s * (_REUSED_TIMEOUT_FACTOR if checkpoint.reused else 1)
+            and checkpoint.stage is not Stage.CAPTURING
         ]
 
     def drop_evicted(self, token_range: CheckpointRange) -> list[Settlement]:

@@ -109,6 +109,10 @@ class LocalCache:
         """The UUID of the SSD tier's directory, or empty without an SSD tier."""
         return "" if self.ssd is None else self.ssd.volume_id
 
+    def is_on_ssd(self, key: ObjectKey) -> bool:
+        """Return whether the SSD tier holds an object, without touching the disk."""
+        return self.ssd is not None and key in self.ssd.find(key.fingerprint, key.owner, key.hash, key.group)
+
     # --- Blocking operations ---
 
     def store(self, key: ObjectKey, data: memoryview) -> bool:

@@ -39,6 +39,9 @@ from services.worker.kv_transfer.tiers.peers import PeerDirectory
 # predictions for small reads are noisy.
 _REMOTE_PENALTY = {TierKind.PEER: 2.0, TierKind.OBJECT: 4.0}
 
+# One S3 connection is slow, so each transfer of a large object may use about this many more for its ranges or parts.
+_REQUESTS_PER_OBJECT = 4
+
 TOKEN_ID_BYTES = 4
 """Each stored object contains its token ids next to the keys and values."""
 
@@ -154,7 +157,11 @@ async def open_tiers(
     Raises:
         TierError: If the bucket or the SSD directory is unusable.
     """
-    store = ObjectStoreTier(settings.s3, connections=settings.s3_connections)
+    store = ObjectStoreTier(
+        settings.s3,
+        connections=_REQUESTS_PER_OBJECT * settings.restore.read_threads,
+        part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
+    )
     try:
         await asyncio.to_thread(store.wait_until_reachable, settings.startup_wait_s)
         with suppress(TierError):  # The worker can start with the default cost estimate.

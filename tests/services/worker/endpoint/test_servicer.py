@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY, Mock
+
 import grpc
 import pytest
 
@@ -106,6 +108,19 @@ async def test_drain_finishes_running_requests_and_declines_new_ones() -> None:
         assert (await exchange.finish()).status is ResultStatus.COMPLETED
         assert worker.registration.deregistrations == 1
         await worker.wait_idle()
+
+
+async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_still_run() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        checkpointer = worker.storage.checkpointer
+        checkpointer.note_prompt, checkpointer.begin_drain = Mock(), Mock()
+        await router.offer(PROMPT)
+        checkpointer.note_prompt.assert_called_once_with(worker.engine.describe().model.fingerprint, ANY, PROMPT)
+        drain = worker.stub.Drain(worker_pb2.DrainRequest())
+        await until(lambda: worker.machine.draining)
+        checkpointer.begin_drain.assert_called_once()
+        worker.engine.resume()
+        assert (await drain).clean
 
 
 async def test_drain_cancels_requests_that_outlive_the_grace_period() -> None:

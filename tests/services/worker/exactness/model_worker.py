@@ -210,7 +210,7 @@ async def serve(
         if stores:
             registration = Registration(channel, settings.catalog, f"w-{secrets.token_hex(4)}")
             storage = await open_storage(
-                storage_settings(settings),
+                storage_settings(settings, engine.describe().layout),
                 engine=engine,
                 layout=engine.describe().layout,
                 catalog=channel,

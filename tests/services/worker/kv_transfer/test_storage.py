@@ -69,7 +69,7 @@ async def test_every_background_loop_reports_its_crash(start_worker, monkeypatch
         raise RuntimeError(type(self).__name__)
 
     loops = [(owner, "run") for owner in (PeerDirectory, ReplicaReporter, Promoter, UsageReporter)]
-    loops += [(ChunkCheckpointer, f"_{step}_loop") for step in ("lookup", "capture", "publish", "expiry")]
+    loops += [(ChunkCheckpointer, f"_{step}_loop") for step in ("lookup", "capture", "upload", "publish", "expiry")]
     for owner, method in loops:
         monkeypatch.setattr(owner, method, crash)
     with recorded_crashes() as crashes:

@@ -45,7 +45,7 @@ class QueueMachine(RuleBasedStateMachine):
     @rule(seconds=st.floats(0, 5))
     def expire(self, seconds):
         self.now += seconds
-        for checkpoint in self.queue.overdue(self.now - 10):
+        for checkpoint in self.queue.overdue(self.now, 10):
             self.settled += self.queue.settle(checkpoint, Outcome.TIMED_OUT)
 
     @rule(path=st.text("ab", min_size=1, max_size=3))
@@ -72,12 +72,21 @@ class QueueMachine(RuleBasedStateMachine):
         if checkpoint is None:
             return
         checkpoint.stage = Stage.CAPTURING
-        assert checkpoint not in self.queue.overdue(float("inf"))
+        assert checkpoint not in self.queue.overdue(float("inf"), 10)
         if resident:
-            checkpoint.stage = Stage.UPLOADING
-            self.uploading.append(checkpoint)
+            checkpoint.stage = Stage.AWAITING_UPLOAD
         else:
             self.settled += self.queue.settle(checkpoint, Outcome.NOT_RESIDENT)
+
+    @rule(path=st.text("ab", min_size=1, max_size=5))
+    def reuse(self, path):
+        self.queue.mark_reused([path[:length] for length in range(1, len(path) + 1)])
+
+    @rule()
+    def start_upload(self):
+        if (checkpoint := self.queue.next_to_upload()) is not None:
+            checkpoint.stage = Stage.UPLOADING
+            self.uploading.append(checkpoint)
 
     @rule(index=st.integers(-2, 1))
     def finish_upload(self, index):
@@ -149,3 +158,25 @@ def test_dropping_a_repeated_offer_of_a_durable_chunk_orphans_nothing():
     assert offer(queue, "a") == [Outcome.QUEUE_FULL]
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
     assert offer(queue, "ab") == []
+
+
+def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
+    queue = CheckpointQueue(4, GROUPS)
+    for path in ("a", "aa", "b", "bb"):
+        offer(queue, path)
+    for checkpoint in queue.pending():
+        checkpoint.stage = Stage.AWAITING_UPLOAD
+    queue.mark_reused(["a", "aa"])
+    assert [queue.offer(chunk(path), 0.0)[0].range.hash for path in "cde"] == ["bb", "b", "e"]
+    assert queue.mark_reused(["e", "ee"]) == ["e"]
+    assert queue.offer(chunk("e"), 0.0) == [Settlement(chunk("c"), Outcome.QUEUE_FULL)]
+
+
+def test_only_the_shared_part_of_a_prompt_is_reused_and_times_out_last():
+    queue = CheckpointQueue(10, GROUPS)
+    offer(queue, "a")
+    offer(queue, "aa")
+    queue.mark_reused(["a", "ab"])
+    offer(queue, "ab")
+    assert [checkpoint.range.hash for checkpoint in queue.overdue(61, 60)] == ["aa", "ab"]
+    assert len(queue.overdue(301, 60)) == 3

@@ -66,6 +66,7 @@ async def serve(worker, tokens) -> int:
     engine, assignment = worker.engine, AssignmentId(secrets.token_hex(4), 1)
     request = GenerationRequest(assignment.request_id, "echo", tokens, len(tokens), 1, tenant_salt=worker.model.salt)
     reservation = engine.reserve(assignment, request)
+    worker.note_prompt(tokens)
     engine.events.clear()
     engine.submit(assignment)
     await until(lambda: any(isinstance(event, JobEnded) for event in engine.events))
@@ -142,6 +143,17 @@ async def test_chunks_that_timed_out_are_checkpointed_with_the_next_turn(start, 
     assert (counts.dropped, counts.dropped_timeout, counts.backfilled) == (3, 1, 0)
     assert await serve(worker, CHAT) == 600
     await assert_durable(worker, bucket, CHAT)
+
+
+async def test_a_dropped_prompt_is_stored_when_it_is_repeated_without_computing_a_new_chunk(start, bucket):
+    worker = await start()
+    with stalled(worker.store, "put") as uploading:
+        await serve(worker, CHAT[:520])
+        await until(lambda: uploading.is_set() and worker.counts.checkpoint.uploading == 2)
+        worker.checkpointer.expire(math.inf)
+    assert await serve(worker, CHAT[:520]) >= 512
+    await assert_durable(worker, bucket, CHAT[:520])
+    assert worker.counts.checkpoint.reuse_retries == 2
 
 
 @pytest.mark.parametrize("repair", [False, True])

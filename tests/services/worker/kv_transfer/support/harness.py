@@ -75,6 +75,9 @@ class StorageWorker:
         for token_range in ranges:
             self.checkpointer.offer(token_range)
 
+    def note_prompt(self, tokens: Sequence[int] = PROMPT) -> None:
+        self.checkpointer.note_prompt(self.model.fingerprint, self.model.salt, tokens)
+
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
         """Compute a prompt and offer its chunks, without waiting for the checkpoints."""
         ranges = self.model.ranges(tokens)

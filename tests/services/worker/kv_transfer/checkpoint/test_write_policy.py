@@ -1,0 +1,158 @@
+"""The transfer limits take effect, and reused prefixes come first when the object store cannot keep up."""
+
+import math
+import threading
+import time
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from libs.continuation.layout import LayerSpec, Layout
+from libs.controller.protocol import Tier
+from services.worker.engines.base import GroupKV
+from services.worker.kv_transfer.checkpoint.capture import max_encoded_bytes
+from services.worker.kv_transfer.checkpoint.limits import UploadPacer
+from services.worker.kv_transfer.checkpoint.queue import Stage
+from services.worker.kv_transfer.settings import CheckpointSettings
+from services.worker.kv_transfer.storage import storage_settings
+from services.worker.settings import WorkerSettings
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, FakeEngine, Model, random_tokens
+from tests.services.worker.kv_transfer.support.faults import sampled, stalled
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
+
+ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, staging_bytes=2 * max_encoded_bytes(LAYOUT, 256))
+
+
+def llama_layout(layers: int) -> Layout:
+    return Layout.from_layers(LayerSpec(layer, None, 8, 128, "bfloat16") for layer in range(layers))
+
+
+def published(worker) -> list:
+    return [token_range for token_range, durable in worker.engine.settled if durable]
+
+
+def constant_kv(engine, chunk_hash, group_name, tokens) -> GroupKV:
+    """Replace `FakeEngine.kv`, whose random bytes are too slow for large chunks."""
+    layers = dict.fromkeys(engine.layout.group(group_name).layers, chunk_hash.encode() * 32 * tokens)
+    return GroupKV(layers, layers)
+
+
+@pytest.mark.parametrize(
+    ("layers", "options", "concurrency"),
+    [
+        pytest.param(1, {"upload_concurrency": 9, "fetch_concurrency": 9}, 9, id="configured"),
+        pytest.param(32, {}, 4, id="8B defaults", marks=pytest.mark.slow),
+        pytest.param(80, {}, 4, id="70B defaults", marks=pytest.mark.slow),
+    ],
+)
+async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monkeypatch, layers, options, concurrency):
+    monkeypatch.setattr(FakeEngine, "kv", constant_kv)
+    model, tokens = Model(llama_layout(layers)), random_tokens(concurrency * 256)
+    settings = storage_settings(WorkerSettings(**options), model.layout)
+    restore = replace(settings.restore, fetch_timeout_s=RESTORE.fetch_timeout_s)
+    worker = await start_worker("origin", model=model, ssd_bytes=0, checkpoint=settings.checkpoint, restore=restore)
+    await worker.register()
+    all_running = threading.Barrier(concurrency, timeout=TIMEOUT_S)
+    with sampled(worker.store, "put", all_running.wait):
+        entries = await worker.save(tokens)
+    assert worker.store.counts.written_bytes >> 20 == layers * concurrency
+    with sampled(worker.store, "get", all_running.wait):
+        assert await worker.restore(entries, tokens=tokens) == [Tier.OBJECT] * concurrency
+
+
+async def test_chunks_that_overtake_their_parent_are_published_after_it(start_worker, model):
+    worker, tokens = await start_worker(), random_tokens(12 * 256)
+    first = model.ranges(tokens)[0].hash
+    with stalled(worker.store, "put", when=lambda key, _: key.hash == first):
+        ranges = worker.prefill(tokens)
+        await until(lambda: worker.store.counts.puts == 2 * 11)
+        assert not worker.engine.settled
+    assert await worker.drain() == 0
+    assert published(worker) == ranges
+
+
+@pytest.mark.parametrize("ram_bytes", [0, RAM_BYTES], ids=["ssd", "ram"])
+async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go_first(start_worker, ram_bytes):
+    worker = await start_worker("origin", checkpoint=ONE_UPLOAD, ram_bytes=ram_bytes)
+    worker.store.put = Mock(wraps=worker.store.put)
+    with stalled(worker.store, "put") as uploading:
+        running = worker.prefill(random_tokens(256, seed=1))
+        await until(uploading.is_set)
+        used_once, reused = worker.prefill(random_tokens(1_024)), worker.prefill()
+        last = worker.prefill(random_tokens(256, seed=2))
+        await until(lambda: all(len(tier.objects()) == 2 * 11 for tier in worker.storage.tiers.local.tiers))
+        assert worker.counts.checkpoint.uploading == 1 and worker.counts.checkpoint.spilled >= 9
+        worker.engine.resident.clear()
+        worker.note_prompt()
+    assert await worker.drain() == 0
+    uploaded = dict.fromkeys(call.args[0].hash for call in worker.store.put.call_args_list)
+    assert list(uploaded) == [token_range.hash for token_range in running + reused + used_once + last]
+    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * 5
+
+
+async def test_a_spilled_chunk_that_the_local_tiers_lost_is_captured_again(start_worker):
+    worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1, ssd_bytes=0)
+    with stalled(worker.store, "put"):
+        worker.prefill()
+        await until(lambda: len(worker.engine.captures) == 5)
+    assert await worker.drain() == 0
+    assert max(worker.engine.captures.values()) == 2
+
+
+async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worker):
+    worker = await start_worker(checkpoint=ONE_UPLOAD)
+    with stalled(worker.store, "put"):
+        ranges = worker.prefill()
+        await until(lambda: len(worker.ssd.objects()) == 10)
+        worker.checkpointer.expire(math.inf)
+    worker.engine.resident.clear()
+    worker.note_prompt(ranges[0].tokens + ranges[1].tokens + random_tokens(300))
+    await until(lambda: worker.counts.checkpoint.pending == worker.counts.checkpoint.staged_bytes == 0)
+    assert published(worker) == ranges[:2]
+
+
+async def test_a_chunk_that_waited_long_does_not_time_out_during_its_upload(start_worker):
+    worker = await start_worker()
+    with stalled(worker.store, "put") as uploading:
+        ranges = worker.prefill(random_tokens(256))
+        offered = time.monotonic()
+        await until(uploading.is_set)
+        worker.checkpointer.expire(offered + CheckpointSettings().timeout_s)
+    assert await worker.drain() == 0
+    assert worker.engine.outcomes(ranges) == [True]
+
+
+async def test_uploads_keep_to_the_bandwidth_limit(start_worker):
+    worker = await start_worker(
+        checkpoint=storage_settings(WorkerSettings(upload_bytes_per_s="1MB"), LAYOUT).checkpoint
+    )
+    started = time.monotonic()
+    worker.prefill(random_tokens(1_024))
+    await until(lambda: worker.counts.checkpoint.durable == 4)
+    assert time.monotonic() - started > 0.5, "the last chunk waits for three others of 0.2 MB"
+
+
+async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(start_worker):
+    worker = await start_worker(checkpoint=replace(ONE_UPLOAD, upload_bytes_per_s=1, max_pending=5))
+    counts = worker.counts.checkpoint
+    worker.prefill(random_tokens(256, seed=1))
+    await until(lambda: counts.durable == 1)
+    worker.prefill()
+    await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in worker.checkpointer._queue.pending()))
+    worker.prefill(random_tokens(768))
+    await until(lambda: len(worker.ssd.objects()) == 2 * 9)
+    assert (counts.durable, counts.dropped_queue_full) == (1, 3)
+    assert await worker.drain() == 0
+    assert (counts.durable, counts.staged_bytes) == (9, 0)
+
+
+def test_the_pacer_keeps_its_rate_despite_late_timers_and_saves_no_idle_time():
+    pacer, now = UploadPacer(1_000), 500.0
+    for _ in range(100):
+        pacer.charge(5_000, now)
+        pacer.refund(5_000)
+        pacer.charge(100, now)
+        now += pacer.delay_s(now) + 0.01
+    assert now == pytest.approx(510, abs=0.1)
