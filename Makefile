@@ -38,7 +38,9 @@ $(VENV)/.installed: $(VENV)/.runtime
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[dev]'
 	@touch $@
 
-set# vLLM's dependencies conflict with Segue's, so it gets an environment of its own.
+setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
+
+# vLLM's dependencies conflict with Segue's, so it gets an environment of its own.
 .venv-vllm-cuda/.installed-$(VLLM_VERSION):
 	@$(HAS_GPU) || { \
 		echo "nvidia-smi finds no GPU, and the vllm package needs one. To use another build of vLLM $(VLLM_VERSION), name its interpreter:"; \
