@@ -44,7 +44,7 @@ def test_objects_are_in_the_namespace_of_the_documented_secrets(folder: Path) ->
     } == {"segue"}
 
 
-@pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../cuda", "segue-worker-cuda")])
+@pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../cuda", "segue-worker-vllm")])
 def test_documented_overlay_selects_the_worker_image_for_its_device(tmp_path: Path, base: str, image: str) -> None:
     page = (ROOT / "docs" / "deploy.md").read_text()
     example = page.partition("```yaml\n")[2].partition("```")[0]

@@ -12,40 +12,42 @@ from k8s.check import ROOT
 from k8s.rules import known_variables
 from libs.service.settings import SERVICES
 
+IMAGES = {service: f"services/{service}/Dockerfile" for service in SERVICES} | {
+    "vllm": "services/worker/vllm.Dockerfile"
+}
 
-def instructions(service: str) -> list[str]:
+
+def instructions(image: str) -> list[str]:
     """Return a Dockerfile's instructions, without comments and with continuation lines joined."""
-    text = (ROOT / "services" / service / "Dockerfile").read_text()
+    text = (ROOT / IMAGES[image]).read_text()
     kept = [line for line in text.splitlines() if not line.startswith("#")]
     return [line for line in "\n".join(kept).replace("\\\n", " ").splitlines() if line]
 
 
-def arguments_of(service: str, instruction: str) -> list[str]:
-    return [line.partition(" ")[2] for line in instructions(service) if line.startswith(instruction + " ")]
+def arguments_of(image: str, instruction: str) -> list[str]:
+    return [line.partition(" ")[2] for line in instructions(image) if line.startswith(instruction + " ")]
 
 
-@pytest.mark.parametrize("service", SERVICES)
+@pytest.mark.parametrize(("image", "service"), [(image, Path(path).parent.name) for image, path in IMAGES.items()])
 class TestImage:
-    def test_runs_python_as_pid_1_without_root(self, service: str) -> None:
-        assert arguments_of(service, "USER") == ["65532:65532"]
+    def test_runs_python_as_pid_1_without_root(self, image: str, service: str) -> None:
+        assert arguments_of(image, "USER") == ["65532:65532"]
+        python = "/venv/bin/python" if image == "vllm" else "python"
         # The exec form is needed because a shell as PID 1 would not forward SIGTERM.
-        assert arguments_of(service, "ENTRYPOINT") == [f'["python", "-m", "services.{service}"]']
-        assert arguments_of(service, "HEALTHCHECK") == ["NONE"]
-        assert not arguments_of(service, "CMD")
+        assert arguments_of(image, "ENTRYPOINT") == [f'["{python}", "-m", "services.{service}"]']
+        assert arguments_of(image, "HEALTHCHECK") == ["NONE"]
+        assert not arguments_of(image, "CMD")
 
-    def test_installs_this_services_extra_at_locked_versions(self, service: str) -> None:
-        runs = " ".join(arguments_of(service, "RUN"))
+    def test_installs_this_services_extra_at_locked_versions(self, image: str, service: str) -> None:
+        runs = " ".join(arguments_of(image, "RUN"))
         assert re.findall(r"optional-dependencies'\]\['(\w+)'\]", runs) == [service]
         installs = re.findall(r"pip install (?:(?!;|&&).)*", runs)
         assert installs
         assert all("-c requirements.lock" in entry or "--no-deps ." in entry for entry in installs), installs
 
-    def test_copies_its_own_code_only_and_nothing_that_is_ignored(self, service: str) -> None:
+    def test_copies_its_own_code_only_and_nothing_that_is_ignored(self, image: str, service: str) -> None:
         sources = [
-            part
-            for line in arguments_of(service, "COPY")
-            for part in line.split()[:-1]
-            if not part.startswith("--from")
+            part for line in arguments_of(image, "COPY") for part in line.split()[:-1] if not part.startswith("--from")
         ]
         sources = [source for source in sources if not source.startswith("/venv")]
         included = [line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")]
@@ -57,8 +59,8 @@ class TestImage:
             assert (ROOT / source).exists(), source
             assert Path(source).parts[0] in included, source
 
-    def test_variables_are_settings(self, service: str) -> None:
-        named = re.findall(r"(SEGUE_\w+)=", " ".join(arguments_of(service, "ENV")))
+    def test_variables_are_settings(self, image: str, service: str) -> None:
+        named = re.findall(r"(SEGUE_\w+)=", " ".join(arguments_of(image, "ENV")))
         assert named
         assert set(named) <= known_variables(service)
 

@@ -1,4 +1,8 @@
-# Gives each worker one NVIDIA GPU. Requires the image built with TORCH=cuda, and NVIDIA's device plugin.
+# Serves an 8B model with the vLLM engine, on one NVIDIA GPU of at least 40 GB per worker. Requires the image from
+# services/worker/vllm.Dockerfile, and NVIDIA's device plugin.
+#
+# The sizes are calculated, not measured. In bfloat16, Qwen3-8B has 15 GiB of weights, and its KV cache takes 144 KiB
+# per token, or 36 MiB per chunk. vLLM chooses the batch size and the GPU's KV cache size.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -6,27 +10,27 @@ resources:
 images:
   # A separate name rather than a tag, so that an overlay which sets `newTag` cannot select the CPU build by accident.
   - name: segue-worker
-    newName: segue-worker-cuda
+    newName: segue-worker-vllm
 configMapGenerator:
   - name: segue-settings
     behavior: merge
     literals:
+      - SEGUE_WORKER_ENGINE=vllm
       - SEGUE_WORKER_DEVICE=cuda
-      # Set this to the GPU memory that your model's weights and activations leave free.
-      - SEGUE_WORKER_KV_CACHE_BYTES=8GiB
-      - SEGUE_WORKER_LANES=32
-      - SEGUE_WORKER_MAX_NUM_BATCHED_TOKENS=2048
+      - SEGUE_WORKER_MODEL=Qwen/Qwen3-8B
+      - SEGUE_WORKER_SERVED_MODEL_NAME=Qwen/Qwen3-8B
+      - SEGUE_INGRESS_MODELS=Qwen/Qwen3-8B=/models/Qwen--Qwen3-8B
+      # The RAM tier holds 230,000 tokens, and the SSD tier 3.2 million.
+      - SEGUE_WORKER_RAM_BYTES=32GiB
+      - SEGUE_WORKER_CHUNK_DIR_CAP=440GiB
+      - SEGUE_WORKER_STAGING_BYTES=4GiB
+      - SEGUE_WORKER_FETCH_BYTES=2GiB
 patches:
+  - path: worker.yaml
   - target:
-      kind: StatefulSet
-      name: segue-worker
+      kind: PersistentVolumeClaim
+      name: segue-models
     patch: |-
-      - op: add
-        path: /spec/template/spec/containers/0/resources/limits/nvidia.com~1gpu
-        value: 1
-      - op: add
-        path: /spec/template/spec/tolerations
-        value:
-          - key: nvidia.com/gpu
-            operator: Exists
-            effect: NoSchedule
+      - op: replace
+        path: /spec/resources/requests/storage
+        value: 50Gi

@@ -1,0 +1,49 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: segue-worker
+spec:
+  template:
+    spec:
+      tolerations:
+        - key: nvidia.com/gpu
+          operator: Exists
+          effect: NoSchedule
+      containers:
+        - name: worker
+          env:
+            # Compiled kernels stay on the worker's own volume, which shortens the next start.
+            - name: VLLM_CACHE_ROOT
+              value: /chunks/vllm
+          # The RAM tier, the transfer buffers and /dev/shm take up to 42 GiB. The rest is for vLLM and the worker.
+          resources:
+            requests:
+              cpu: 8
+              memory: 64Gi
+            limits:
+              cpu: 12
+              memory: 64Gi
+              # For several GPUs, also set SEGUE_WORKER_VLLM_ARGS=--tensor-parallel-size=N.
+              nvidia.com/gpu: 1
+          volumeMounts:
+            - name: shm
+              mountPath: /dev/shm
+      volumes:
+        # Tensor parallel ranks communicate through shared memory, and a container gets only 64 MiB by default.
+        - name: shm
+          emptyDir:
+            medium: Memory
+            sizeLimit: 4Gi
+        # Triton, FlashInfer and the CUDA driver keep their caches in HOME, which is /tmp.
+        - name: tmp
+          emptyDir:
+            sizeLimit: 10Gi
+  volumeClaimTemplates:
+    - metadata:
+        name: chunks
+      spec:
+        # Set storageClassName to local NVMe. A network disk can be slower than prefill (docs/sizing.md).
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 500Gi

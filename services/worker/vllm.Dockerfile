@@ -1,0 +1,33 @@
+# Image of the worker service with the vLLM engine, for NVIDIA GPUs. Build it from the repository root:
+#   docker build -f services/worker/vllm.Dockerfile -t segue-worker-vllm:0.0.1 .
+# Tests check this file only statically. The image has never been built.
+FROM vllm/vllm-openai:v0.32.0 AS build
+WORKDIR /src
+# vLLM's dependencies conflict with the worker's, so the worker gets an environment of its own.
+RUN python3 -m venv /venv
+ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+COPY pyproject.toml requirements.lock ./
+# Only the native engine and GGUF conversion need torch, and a second copy would add gigabytes.
+RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
+    print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" | grep -v '^torch=' > requirements.txt \
+    && pip install -c requirements.lock -r requirements.txt
+COPY README.md LICENSE ./
+COPY libs libs
+COPY services/__init__.py services/__init__.py
+COPY services/worker services/worker
+RUN pip install --no-deps . && pip check
+
+FROM vllm/vllm-openai:v0.32.0
+COPY --from=build /venv /venv
+# /venv stays off PATH, so that python3 remains vLLM's interpreter.
+ENV SEGUE_WORKER_ENGINE=vllm SEGUE_WORKER_VLLM_PYTHON=python3
+ENV HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+# Some libraries look up the user name, and this uid has no passwd entry.
+ENV LOGNAME=segue
+ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json
+USER 65532:65532
+WORKDIR /tmp
+EXPOSE 7000 9100
+# Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
+HEALTHCHECK NONE
+ENTRYPOINT ["/venv/bin/python", "-m", "services.worker"]
