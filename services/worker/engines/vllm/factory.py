@@ -70,6 +70,10 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
     if paths := environment.get("PYTHONPATH"):
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
         environment["PYTHONPATH"] = os.pathsep.join(kept)
+    if os.sep in settings.vllm_python:
+        # vLLM compiles kernels with programs from its environment, such as ninja.
+        programs = Path(settings.vllm_python).expanduser().absolute().parent
+        environment["PATH"] = f"{programs}{os.pathsep}{inherited.get('PATH', os.defpath)}"
     if settings.threads:
         environment["OMP_NUM_THREADS"] = str(settings.threads)
     if settings.device not in ("auto", "cpu", "cuda"):
@@ -105,6 +109,11 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
 
 
 def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> EngineInfo:
+    if settings.device.partition(":")[0] not in ("auto", device := ready.model.variant.device):
+        raise StartError(
+            f"the device is {settings.device}, but this build of vLLM runs on {device}",
+            remedy="use --device auto, or set --vllm-python to a build for that device",
+        )
     if ready.block_size % TAIL_TOKENS:
         raise StartError(f"vLLM's block size is {ready.block_size}", remedy=f"use a multiple of {TAIL_TOKENS}")
     identity, layout = identify(folder, ready.model), ready.model.layout

@@ -22,6 +22,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.exceptions import VLLMValidationError
 from vllm.logger import configure_logging_if_needed
+from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.transformers_utils.config import iter_rope_parameters, maybe_register_config_serialize_by_value
 from vllm.usage.usage_lib import UsageContext
@@ -65,6 +66,9 @@ def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
 
 def create_config(arguments: Mapping[str, Any]) -> Any:
     """Return the `VllmConfig` for these engine arguments, with the defaults of `vllm serve`."""
+    if current_platform.is_cpu():
+        # vLLM would choose bfloat16, which most CPUs only emulate, and fill most of the RAM with KV cache.
+        arguments = {"dtype": "float32", "kv_cache_memory_bytes": 1 << 30, **arguments}
     engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
     config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     configure_logging_if_needed(config.logging_config)

@@ -6,12 +6,13 @@ import asyncio
 import os
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from libs.service.errors import StartError
 from libs.service.settings import SettingsError, load
-from services.worker.engines.vllm.factory import host_environment, load_vllm_engine, vllm_arguments
+from services.worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
 from services.worker.settings import WorkerSettings
 from tests.services.worker.harness import until
 
@@ -66,3 +67,13 @@ async def test_a_slow_start_leaves_the_event_loop_free_and_can_be_cancelled(tmp_
     await asyncio.wait([starting])
     with pytest.raises(ProcessLookupError):
         os.kill(int(pid_file.read_text()), 0)
+
+
+def test_the_host_finds_the_programs_of_vllms_environment() -> None:
+    environment = host_environment(WorkerSettings(vllm_python="/opt/vllm/bin/python"), {"PATH": "/bin"})
+    assert environment["PATH"] == "/opt/vllm/bin:/bin"
+
+
+def test_a_build_for_another_device_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(StartError, match="runs on cpu"):
+        _describe(WorkerSettings(device="cuda:1"), tmp_path, Mock(**{"model.variant.device": "cpu"}))
