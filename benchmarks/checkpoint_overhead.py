@@ -52,7 +52,7 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
         catalog = catalog_process(etcd.endpoint, s3.service_settings).start()
         stack.callback(catalog.stop)
         stores = {"catalog": catalog.wait_ready().target, **s3.service_settings}
-        chunk_bytes = CHUNK_TOKENS * load_once(folder, "cpu").identity.layout.bytes_per_token
+        chunk_bytes = CHUNK_TOKENS * load_once(folder, "cpu", "float32").identity.layout.bytes_per_token
         modes = {
             "off": run_worker(folder),
             "on": run_worker(folder, stores, chunk_dir=scratch / "on"),

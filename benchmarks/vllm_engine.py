@@ -1,0 +1,240 @@
+"""Compare a Segue cluster on the vLLM engine with plain `vllm serve`, through their HTTP APIs.
+
+Both servers get the same interpreter, engine arguments, threads and prompts, and they take turns. Segue checkpoints to
+RAM, SSD and a local MinIO throughout.
+
+- Decode throughput counts the tokens that arrive while every stream of a batch is decoding. Each answer completes a
+  chunk in that time. `end_to_end` also includes prefill.
+- TTFT is measured on a conversation's next turn after kill -9 of the worker: first with its SSD, then without. Files
+  may still be in the kernel's page cache. Plain vLLM loses its cache in a restart, so it simply gets that turn as a new
+  prompt, and has the advantage of a warm process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from benchmarks.support.report import spread, write_report
+from cli.demo.admin_client import describe, read_metric
+from cli.embedded.children import ChildSpec, Supervisor
+from cli.embedded.cluster import available_cores
+from cli.embedded.models import DEMO_MODEL
+from cli.embedded.polling import poll
+from cli.embedded.ports import free_ports
+from libs.continuation.chain import CHUNK_TOKENS
+from services.worker.engines.vllm.factory import host_environment, vllm_arguments
+from services.worker.settings import WorkerSettings
+from tests.support.deployment import Deployment, deploy
+from tests.support.engines import DEVICE, vllm_settings
+from tests.support.prompts import PromptGenerator
+
+NEW_TURN_TOKENS = 16
+TIMEOUT_S = 900.0
+
+
+@dataclass
+class Stream:
+    """One answer: when it was requested, when each token arrived, and Segue's account of how it was served."""
+
+    sent_s: float
+    arrivals_s: list[float] = field(default_factory=list)
+    served: Mapping[str, Any] = field(default_factory=dict)
+
+
+Batch = Sequence[Stream]
+Round = Mapping[str, Batch]
+"""The answers to the same prompts, by server name."""
+
+
+def decode_rate(batch: Batch) -> float:
+    """Return the tokens per second between the last stream's first token and the first stream's last."""
+    start, end = max(stream.arrivals_s[0] for stream in batch), min(stream.arrivals_s[-1] for stream in batch)
+    if end <= start:
+        raise SystemExit("the streams never decoded together: raise --output-tokens or --kv-cache-bytes")
+    # Counting gaps per stream keeps the steps at the window's edges from counting for only some of the streams.
+    windows = [[arrival for arrival in stream.arrivals_s if start <= arrival <= end] for stream in batch]
+    return sum((len(window) - 1) / (window[-1] - window[0]) for window in windows)
+
+
+def end_to_end_rate(batch: Batch) -> float:
+    elapsed_s = max(stream.arrivals_s[-1] for stream in batch) - batch[0].sent_s
+    return sum(len(stream.arrivals_s) for stream in batch) / elapsed_s
+
+
+def ttft_ms(batch: Batch) -> float:
+    return (batch[0].arrivals_s[0] - batch[0].sent_s) * 1e3
+
+
+def compare(rounds: Sequence[Round], metric: Callable[[Batch], float], first: str, second: str) -> dict[str, object]:
+    """Summarize a metric for both servers, and its ratio within each round."""
+    summary = {name: spread(metric(batches[name]) for batches in rounds) for name in (first, second)}
+    ratios = (metric(batches[first]) / metric(batches[second]) for batches in rounds)
+    return {**summary, f"{first}_over_{second}": spread(ratios)}
+
+
+class Comparison:
+    """Sends the same requests to a Segue deployment with one worker and to plain vLLM."""
+
+    def __init__(self, segue: Deployment, plain_url: str, rounds: int) -> None:
+        self._segue = segue
+        (self._worker,) = segue.cluster.workers.values()
+        self._urls = {"segue": segue.cluster.base_url, "plain": plain_url}
+        self._rounds = range(rounds)
+        self._text = PromptGenerator(segue.model_folder, seed=17)
+
+    async def decode(self, streams: int, output_tokens: int) -> dict[str, object]:
+        print(f"decoding {streams} at a time", file=sys.stderr)
+        await self._round(0, [self._text.prompt(16) for _ in range(streams)], 4)  # Warm up this batch size.
+        length = CHUNK_TOKENS - min(output_tokens, CHUNK_TOKENS) // 2
+        rounds = [
+            await self._round(number, [self._text.prompt(length) for _ in range(streams)], output_tokens)
+            for number in self._rounds
+        ]
+        return {
+            "decode": compare(rounds, decode_rate, "segue", "plain"),
+            "end_to_end": compare(rounds, end_to_end_rate, "segue", "plain"),
+        }
+
+    async def counters(self) -> dict[str, float]:
+        """Return the worker's counts, which show that checkpoints were really written."""
+        names = ("checkpoint_durable", "checkpoint_dropped", "preemptions")
+        return {name: await self._counter(name) for name in names}
+
+    async def after_restart(self, history_tokens: int, *, keep_ssd: bool) -> dict[str, object]:
+        print(f"restarting the worker {'with' if keep_ssd else 'without'} its SSD", file=sys.stderr)
+        histories = [self._text.prompt(history_tokens) for _ in self._rounds]
+        for history in histories:
+            await self._stream("segue", history, 1)
+            await self._segue.admin.wait_until_durable(history)
+        await self._restart_worker(keep_ssd)
+        rounds, recomputed = [], []
+        for number, history in enumerate(histories):
+            if keep_ssd:
+                volume_id = (await describe(self._worker.target)).endpoint.volume_id
+                await self._segue.admin.wait_until_durable(history, volume_id)
+            before = await self._counter("prefilled_tokens")
+            rounds.append(await self._round(number, [history + self._text.continuation(NEW_TURN_TOKENS)], 1))
+            recomputed.append(await self._counter("prefilled_tokens") - before - NEW_TURN_TOKENS)
+        return {
+            "ttft_ms": compare(rounds, ttft_ms, "plain", "segue"),
+            "recomputed_history_tokens": spread(recomputed),
+            "tiers": ["+".join(batches["segue"][0].served["restored_by_tier"]) or "none" for batches in rounds],
+        }
+
+    async def _restart_worker(self, keep_ssd: bool) -> None:
+        self._worker.child.kill()
+        await self._worker.child.wait_crashed()
+        if not keep_ssd:
+            shutil.rmtree(self._worker.chunk_dir)
+        await self._segue.wait_until_healthy()
+
+    async def _counter(self, name: str) -> float:
+        return await read_metric(self._segue.http, self._worker.metrics_url, f"segue_worker_{name}_total")
+
+    async def _round(self, number: int, prompts: Sequence[list[int]], output_tokens: int) -> Round:
+        batches = {}
+        for server in sorted(self._urls, reverse=number % 2 == 1):
+            batches[server] = await asyncio.gather(*(self._stream(server, prompt, output_tokens) for prompt in prompts))
+            # Segue's uploads must not take CPU time from the next measurement.
+            async for _ in poll("the worker has finished its checkpoints"):
+                status = await describe(self._worker.target)
+                if not status.assignments and not status.checkpoints_pending:
+                    break
+        return batches
+
+    async def _stream(self, server: str, prompt: list[int], output_tokens: int) -> Stream:
+        body = {
+            "model": self._segue.model,
+            "prompt": prompt,
+            "max_tokens": output_tokens,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
+        stream, url = Stream(time.perf_counter()), f"{self._urls[server]}/completions"
+        async with self._segue.http.stream("POST", url, json=body, timeout=TIMEOUT_S) as response:
+            async for line in response.raise_for_status().aiter_lines():
+                if line.startswith("data: {"):
+                    event = json.loads(line.removeprefix("data: "))
+                    assert "error" not in event, f"{server}: {event}"
+                    stream.served = event.get("segue") or stream.served
+                    for choice in event["choices"]:
+                        stream.arrivals_s += [time.perf_counter()] * len(choice.get("token_ids") or ())
+        assert len(stream.arrivals_s) == output_tokens, f"{server} sent {len(stream.arrivals_s)} tokens"
+        return stream
+
+
+def plain_vllm(segue: Deployment, settings: WorkerSettings, port: int) -> ChildSpec:
+    """Describe `vllm serve` on loopback, with the arguments and the environment that the worker gives its engine."""
+    environment = host_environment(settings, os.environ) | {
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "NCCL_SOCKET_IFNAME": "lo",
+        "VLLM_NO_USAGE_STATS": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+    }
+    if DEVICE == "cpu":
+        # As under Segue, and as on a GPU, a single rank then shares the scheduler's process.
+        environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+
+    async def is_ready() -> bool:
+        return (await segue.http.get(f"http://127.0.0.1:{port}/health", timeout=5)).is_success
+
+    argv = (
+        *(settings.vllm_python, "-P", "-m", "vllm.entrypoints.cli.main", "serve", str(segue.model_folder)),
+        *("--served-model-name", segue.model, "--host", "127.0.0.1", "--port", str(port)),
+        *vllm_arguments(settings),
+    )
+    return ChildSpec(
+        "vllm serve", argv, environment, probe=is_ready, probe_interval_s=0.5, ready_timeout_s=TIMEOUT_S, restart=False
+    )
+
+
+async def measure(args: argparse.Namespace) -> dict[str, object]:
+    chosen = {name: str(getattr(args, name)) for name in ("threads", "dtype", "kv_cache_bytes")}
+    context = max(args.history_tokens, args.output_tokens) + 2 * CHUNK_TOKENS
+    settings = vllm_settings(args.vllm_args) | chosen | {"max_context": str(context)}
+    print("starting Segue and vllm serve", file=sys.stderr)
+    async with deploy(args.model, engine="vllm", workers=1, worker_settings=settings) as segue, Supervisor() as plain:
+        (port,) = free_ports(1)
+        await plain.start(plain_vllm(segue, WorkerSettings(**settings), port))
+        comparison = Comparison(segue, f"http://127.0.0.1:{port}/v1", args.rounds)
+        return {
+            "device": DEVICE,
+            "block_size": await segue.admin.page_size(),
+            "tokens_per_s": {count: await comparison.decode(count, args.output_tokens) for count in args.streams},
+            "counters": await comparison.counters(),
+            "restart_with_ssd": await comparison.after_restart(args.history_tokens, keep_ssd=True),
+            "restart_without_ssd": await comparison.after_restart(args.history_tokens, keep_ssd=False),
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=DEMO_MODEL)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--streams", type=int, nargs="+", default=[1, 8], help="batch sizes")
+    parser.add_argument("--output-tokens", type=int, default=64)
+    parser.add_argument("--history-tokens", type=int, default=2_000)
+    # One core is left for the HTTP servers, the stores and this client.
+    parser.add_argument("--threads", type=int, default=max(1, available_cores() - 1))
+    parser.add_argument("--dtype", default="float32" if DEVICE == "cpu" else "auto")
+    parser.add_argument("--kv-cache-bytes", default="1GiB")
+    parser.add_argument("--vllm-args", default="", help="further engine arguments for both servers")
+    args = parser.parse_args()
+    write_report("vllm_engine", vars(args) | asyncio.run(measure(args)))
+
+
+if __name__ == "__main__":
+    main()
