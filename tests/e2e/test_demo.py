@@ -1,11 +1,14 @@
 """`segue demo` passes its own checks and writes its report."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.support import SEGUE
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
+from tests.support.engines import DEVICE, SLOW_GPU_PREFILL, VLLM_PYTHON
 from tests.support.processes import run_command
 
 
@@ -19,3 +22,21 @@ async def test_demo_passes(tmp_path: Path, soak: bool) -> None:
     report = json.loads((tmp_path / f"{name}.json").read_text())
     assert report["ok"] and report["turns"][-1]["exact"]
     assert (tmp_path / f"{name}.png").stat().st_size > 0
+
+
+@pytest.mark.vllm
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+async def test_demo_passes_on_vllm(tmp_path: Path, soak: bool) -> None:
+    """The speedups depend on the machine's load, so they count only with `--soak`."""
+    flags = ["--engine", "vllm", "--vllm-python", VLLM_PYTHON, "--device", DEVICE, "--report", str(tmp_path)]
+    relaxed = {"WORKER": RELAXED_WORKER_SETTINGS | SLOW_GPU_PREFILL, "ROUTER": RELAXED_ROUTER_SETTINGS}
+    env = {f"SEGUE_{service}_{name.upper()}": value for service in relaxed for name, value in relaxed[service].items()}
+    result = await run_command([*SEGUE, "demo", *flags], 1_800, env=os.environ | env)
+    print(result.output)
+    report = json.loads((tmp_path / "demo-vllm.json").read_text())
+    failed = [check for check in report["checks"] if not check["passed"]]
+    assert not [check for check in failed if soak or "sooner than cold" not in check["expectation"]]
+    assert result.code == bool(failed)
+    assert {turn["tier"] for turn in report["turns"]} == {"none", "gpu", "ssd", "object"}
+    assert "starting vLLM" in (tmp_path / "demo-vllm.log").read_text()

@@ -15,6 +15,9 @@ VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-v
 VLLM_BLOCK_SIZE = 32
 """The smallest block size that vLLM supports on both devices."""
 
+SLOW_GPU_PREFILL = {"lanes": "1", "max_num_batched_tokens": "4"} if DEVICE == "cuda" else {}
+"""Worker settings under which a restore beats prefill, although a GPU runs small models faster than a disk reads."""
+
 
 def vllm_settings(arguments: str = "") -> dict[str, str]:
     """Return the worker settings for a small vLLM engine, with further vLLM `arguments`."""

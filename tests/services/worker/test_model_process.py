@@ -17,6 +17,7 @@ from tests.services.worker.harness import (
     generate_request,
 )
 from tests.services.worker.processes import Process, list_endpoints, worker_process
+from tests.support.engines import DEVICE
 
 PROMPT = [3 + (position * 7919) % 200 for position in range(700)]
 
@@ -51,7 +52,8 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
         "model": "tiny",
         "cache_dir": str(tmp_path / "models"),
         "kv_cache_bytes": "32MiB",
-        "device": "cpu",
+        "device": DEVICE,
+        "dtype": "float32",
         "threads": "1",
         # A busy machine must not cause a restore to be abandoned or hedged.
         "restore_slack_ms": "60000",

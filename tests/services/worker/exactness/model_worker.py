@@ -43,6 +43,7 @@ from services.worker.server import SERVICE
 from services.worker.settings import WorkerSettings
 from services.worker.worker import Worker
 from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
+from tests.support.engines import DEVICE
 
 TIMEOUT_S = 600.0
 TOKEN_RANGES = ((20, 99), (100, 199), (200, 299), (300, 399), (400, 449), (450, 499), (20, 499))
@@ -184,7 +185,7 @@ class ModelWorker(Worker):
 async def run_worker(
     folder: Path, stores: Mapping[str, str] | None = None, *, cache_tokens: int = 12_000, **overrides: Any
 ) -> AsyncIterator[ModelWorker]:
-    """Run a worker on the CPU, without warm-up.
+    """Run a worker on `DEVICE`, without warm-up.
 
     Args:
         folder: The model's folder.
@@ -192,7 +193,7 @@ async def run_worker(
         cache_tokens: Size of the device's KV cache.
         overrides: Worker settings. The RAM and SSD tiers are off unless they are set here.
     """
-    model = load_once(folder, "cpu")
+    model = load_once(folder, DEVICE, "float32")
     size = {"kv_cache_bytes": cache_tokens * model.identity.layout.bytes_per_token}
     settings = WorkerSettings(**{**DEFAULT_SETTINGS, **size, **(stores or {}), **overrides})
     async with serve(ModelWorker, settings, build_native_engine(settings, folder, model), bool(stores)) as worker:

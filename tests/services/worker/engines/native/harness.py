@@ -27,6 +27,7 @@ from services.worker.engines.native.model.load import LoadedModel, load
 from services.worker.engines.native.runtime.loop import DeviceLoop
 from services.worker.engines.paged.job import Job, JobPages
 from services.worker.engines.paged.scheduler import BatchLimits
+from tests.support.engines import DEVICE
 
 PAGE = 16
 TIMEOUT_S = 60.0
@@ -41,7 +42,9 @@ class ModelPair:
 
     @classmethod
     def load(cls, folder: Path) -> ModelPair:
-        return cls(load(folder, "cpu"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval())
+        return cls(
+            load(folder, DEVICE, "float32"), AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval()
+        )
 
     def logits(self, tokens: Sequence[int]) -> torch.Tensor:
         """Return transformers' `[len(tokens), vocab]` logits from a single forward pass."""
@@ -97,7 +100,7 @@ class Harness:
 
     def __post_init__(self) -> None:
         layout = self.pair.model.identity.layout
-        self.kv = KVCache(layout, {group.name: self.pages for group in layout.groups}, PAGE, torch.device("cpu"))
+        self.kv = KVCache(layout, {group.name: self.pages for group in layout.groups}, PAGE, torch.device(DEVICE))
         self.free = {group.name: list(range(self.pages)) for group in layout.groups}
         rng = random.Random(1)
         for pages in self.free.values():

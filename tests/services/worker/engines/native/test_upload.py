@@ -21,6 +21,7 @@ from libs.paging.tables import GroupPages
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.upload import PinnedRing, Uploader, split_object
 from tests.services.worker.harness import TIMEOUT_S, until
+from tests.support.engines import DEVICE
 
 PAGES = tuple(random.Random(2).sample(range(40), 16))
 
@@ -35,10 +36,10 @@ def stored_object(dtype: str = "float32") -> ObjectView:
 
 
 def create_uploader(view: ObjectView, fragment_bytes: int, ring_buffers: int) -> tuple[KVCache, Uploader]:
-    kv = KVCache(Layout((view.group,)), {view.group.name: 40}, 16, torch.device("cpu"))
+    kv = KVCache(Layout((view.group,)), {view.group.name: 40}, 16, torch.device(DEVICE))
     uploader = Uploader(kv, fragment_bytes)
-    if ring_buffers:  # Exercise the CUDA path on a CPU.
-        uploader._ring = PinnedRing(ring_buffers, fragment_bytes, pin=False)
+    if ring_buffers:  # Exercise the CUDA path on a CPU too.
+        uploader._ring = PinnedRing(ring_buffers, fragment_bytes, pin=DEVICE == "cuda")
     return kv, uploader
 
 
