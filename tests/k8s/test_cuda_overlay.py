@@ -9,6 +9,7 @@ from services.worker.engines.vllm.factory import vllm_arguments
 from services.worker.settings import WorkerSettings
 
 WEIGHT_BYTES = 16 << 30
+CHUNK_BYTES = 36 << 20
 
 
 def size(quantity: str) -> int:
@@ -30,7 +31,8 @@ def test_worker_has_room_for_an_8b_model() -> None:
     (shm,) = (volume["emptyDir"] for volume in pod.spec["volumes"] if volume["name"] == mounts["/dev/shm"])
     limits = container["resources"]["limits"]
     assert shm["medium"] == "Memory" and limits["nvidia.com/gpu"] == 1
-    buffers = settings.ram_bytes + settings.staging_bytes + settings.fetch_bytes + size(shm["sizeLimit"])
+    transfers = CHUNK_BYTES * (settings.upload_concurrency + 3 + 2 * (settings.fetch_concurrency + 1))
+    buffers = settings.ram_bytes + transfers + size(shm["sizeLimit"])
     assert buffers + WEIGHT_BYTES <= size(limits["memory"])
 
     (chunks,) = pod.workload["spec"]["volumeClaimTemplates"]

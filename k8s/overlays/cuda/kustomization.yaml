@@ -23,8 +23,9 @@ configMapGenerator:
       # The RAM tier holds 230,000 tokens, and the SSD tier 3.2 million.
       - SEGUE_WORKER_RAM_BYTES=32GiB
       - SEGUE_WORKER_CHUNK_DIR_CAP=440GiB
-      - SEGUE_WORKER_STAGING_BYTES=4GiB
-      - SEGUE_WORKER_FETCH_BYTES=2GiB
+      # For a network of 25 Gbit/s (docs/sizing.md).
+      - SEGUE_WORKER_UPLOAD_CONCURRENCY=12
+      - SEGUE_WORKER_FETCH_CONCURRENCY=10
 patches:
   - path: worker.yaml
   - target:

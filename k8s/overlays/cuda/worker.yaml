@@ -15,7 +15,7 @@ spec:
             # Compiled kernels stay on the worker's own volume, which shortens the next start.
             - name: VLLM_CACHE_ROOT
               value: /chunks/vllm
-          # The RAM tier, the transfer buffers and /dev/shm take up to 42 GiB. The rest is for vLLM and the worker.
+          # The RAM tier, the transfer buffers and /dev/shm take up to 38 GiB. The rest is for vLLM and the worker.
           resources:
             requests:
               cpu: 8
