@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,9 +17,11 @@ from tests.services.worker.harness import (
     SALT,
     TIMEOUT_S,
     generate_request,
+    until,
 )
 from tests.services.worker.processes import Process, list_endpoints, worker_process
-from tests.support.engines import DEVICE
+from tests.support.engines import DEVICE, vllm_settings
+from tests.support.random_models import write_random_model
 
 PROMPT = [3 + (position * 7919) % 200 for position in range(700)]
 
@@ -84,3 +88,26 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
     assert [part.tier for part in usage.restored_by_tier] == [common_pb2.TIER_SSD]
     for worker in (first, second):
         assert await worker.exit_code(signal.SIGTERM) == 0, worker.output
+
+
+@pytest.mark.slow
+@pytest.mark.vllm
+async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
+    catalog: Process, s3_settings: dict[str, str], tmp_path: Path
+) -> None:
+    settings = {"model": str(write_random_model(tmp_path)), "vllm_timeout_s": "20", "uvloop": "true"}
+    worker = worker_process(catalog, **vllm_settings(), **s3_settings, **settings).start()
+    try:
+        await until(lambda: "starting vLLM" in worker.output)
+        assert worker.http_get("/healthz") and not worker.ready()
+        await worker.until_ready()
+        assert len((await generate(worker, PROMPT))[0]) == 20
+        assert "segue_worker_preemptions_total 0.0" in worker.http_get("/metrics")
+
+        host = int(re.search(r"starting vLLM.* pid=(\d+)", worker.output)[1])
+        os.kill(host, signal.SIGSTOP)
+        assert await worker.exit_code() == 1 and "vLLM did not answer a ping" in worker.output
+        with pytest.raises(ProcessLookupError):
+            os.kill(host, 0)
+    finally:
+        worker.stop()

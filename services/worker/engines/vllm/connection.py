@@ -102,8 +102,8 @@ class HostConnection:
                 self._awaited.pop(_STEP, None)
             case protocol.Ended():
                 self._running_jobs -= 1
-                if not self._running_jobs:
-                    self._awaited.pop(_STEP, None)
+                # This counts as progress, or a series of requests with invalid grammars could stop an idle worker.
+                self._awaited.pop(_STEP, None)
 
     async def _write(self) -> None:
         while True:

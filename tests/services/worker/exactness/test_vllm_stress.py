@@ -47,6 +47,15 @@ class Traffic:
                 self._check(await turn)
             self.counts["requests"] += 1
 
+    async def fill_every_block(self) -> None:
+        """Run requests that use all that they reserve, which long requests with a sliding window seldom do."""
+        await until(lambda: not self._worker.engine.stats().largest_group.reserved)
+        turns = []
+        while (turn := self._worker.submit(self._tokens(353, 353), 31)).reply.accepted:
+            turn.on_tokens = self._note_free_blocks
+            turns.append(turn)
+        await asyncio.gather(*turns)
+
     async def _admit(self) -> Turn:
         kind, chain, sampling = self._rng.random(), (), Sampling(logprobs=1)
         if kind < 0.2:
@@ -105,6 +114,7 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
         traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks
         with sampled(worker.storage.tiers.store, "put", lambda: time.sleep(0.15)):
             await asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+            await traffic.fill_every_block()
         assert traffic.min_free_blocks <= total_blocks // 20, "the cache was nearly full"
         assert worker.storage.checkpointer.status().deferred, "checkpoints waited for the store"
 

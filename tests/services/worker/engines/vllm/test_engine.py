@@ -181,3 +181,15 @@ async def test_an_idle_host_is_healthy_but_a_stuck_copy_is_not(objects: StoredOb
                 await driver.load(run, driver.engine.plan_load(run.assignment, chain), objects)
             assert driver.engine.finish_load(run.assignment, 256) == 0
     assert len(crashes) == 1 and "did not copy" in crashes[0]
+
+
+async def test_jobs_that_end_without_a_step_are_not_a_hang() -> None:
+    async with scripted(timeout_s=0.1) as (driver, host):
+        waiting = driver.submit(driver.reserve(prompt(20)))
+        await host.take(protocol.Submit)
+        while host.commands.count(protocol.Ping()) < 40:
+            run = driver.submit(driver.reserve(prompt(20)))
+            job = (await host.take(protocol.Submit)).job
+            await host.report(protocol.Ended(job, error="invalid grammar", invalid=True), protocol.Released(job))
+            await driver.finish(run)
+        assert not waiting.events
