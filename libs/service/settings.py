@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import difflib
+import ipaddress
 import re
 import tomllib
 import types
@@ -84,6 +85,15 @@ def _check_http_endpoint(value: str) -> str:
     return value
 
 
+def is_loopback(address: str) -> bool:
+    """Return whether only this machine can reach HOST:PORT. No hostname counts except localhost."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
 Address = Annotated[str, AfterValidator(_check_address)]
 """HOST:PORT."""
 
@@ -106,6 +116,7 @@ class ServiceSettings(BaseSettings):
             "tls_cert_file",
             "tls_key_file",
             "tls_ca_file",
+            "insecure",
             "shutdown_grace_s",
             "shutdown_delay_s",
             "keepalive_s",
@@ -129,11 +140,14 @@ class ServiceSettings(BaseSettings):
         "console", description="Log format: json writes one object per line, console writes readable text"
     )
     tls_cert_file: Annotated[Path | None, TRANSPORT] = Field(
-        None, description="PEM certificate chain of this service; enables TLS"
+        None, description="PEM certificate chain with the service's role as Common Name; enables mutual TLS"
     )
     tls_key_file: Annotated[Path | None, TRANSPORT] = Field(None, description="PEM private key for tls_cert_file")
     tls_ca_file: Annotated[Path | None, TRANSPORT] = Field(
-        None, description="PEM CA certificates for verifying peers; makes the server require client certificates"
+        None, description="PEM CA certificates for verifying peers; all three TLS files are reloaded on change"
+    )
+    insecure: Annotated[bool, TRANSPORT] = Field(
+        False, description="Allow listening beyond loopback without mutual TLS, and for the ingress without API keys"
     )
     keepalive_s: Annotated[float, TRANSPORT] = Field(
         20.0,
@@ -182,13 +196,16 @@ class ServiceSettings(BaseSettings):
         return value
 
     @model_validator(mode="after")
-    def _check_tls_files(self) -> Self:
-        if self.tls_cert_file and not self.tls_key_file:
-            raise ValueError("tls_cert_file is set without tls_key_file: set both, or neither to disable TLS")
-        if self.tls_key_file and not self.tls_cert_file:
-            raise ValueError("tls_key_file is set without tls_cert_file: set both, or neither to disable TLS")
-        if self.tls_ca_file and not self.tls_cert_file:
-            raise ValueError("tls_ca_file is set without tls_cert_file and tls_key_file: set all three for mutual TLS")
+    def _check_tls(self) -> Self:
+        files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
+        given = [name for name in files if getattr(self, name)]
+        if given and (missing := [name for name in files if name not in given]):
+            raise ValueError(f"{given[0]} is set without {' and '.join(missing)}: set all three for mutual TLS")
+        if not (given or self.insecure or is_loopback(self.listen)):
+            raise ValueError(
+                f"refusing to listen on {self.listen} without TLS: set tls_cert_file, tls_key_file and tls_ca_file "
+                "(see SECURITY.md), or pass --insecure if everyone on the network may read all prompts"
+            )
         return self
 
     @classmethod

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from datetime import date
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Self
 
-from pydantic import AfterValidator, ByteSize, Field, SecretStr
+from pydantic import AfterValidator, ByteSize, Field, SecretStr, model_validator
 
 from libs.continuation.tenancy import SECRET_BYTES
-from libs.service.settings import Address, Group, ServiceSettings
+from libs.service.settings import Address, Group, ServiceSettings, is_loopback
 
 LIMITS = Group("Request limits")
 TOKEN_CACHE = Group("Token cache (keeps a chat's token ids stable across turns)")
@@ -122,3 +122,12 @@ class IngressSettings(ServiceSettings):
     @property
     def tenant_secret_bytes(self) -> bytes:
         return bytes.fromhex(self.tenant_secret.get_secret_value())
+
+    @model_validator(mode="after")
+    def _check_api_keys(self) -> Self:
+        if not (self.keys_file or self.insecure or is_loopback(self.listen)):
+            raise ValueError(
+                f"refusing to listen on {self.listen} without API keys: set keys_file (see `segue keys create`), "
+                "or pass --insecure if everyone on the network may use the API"
+            )
+        return self

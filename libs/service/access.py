@@ -1,0 +1,91 @@
+"""The roles in Segue's certificates, and the RPCs that each role may call. SECURITY.md explains the design.
+
+`ALLOWED_ROLES` is the whole policy. A call is refused unless it is listed there, so a new RPC needs a new line. A
+service's role is listed only for calls that the service makes. `viewer` is listed only for calls that change nothing
+and return no tokens, salts or stored responses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+
+
+class Role(StrEnum):
+    """The Common Name in a certificate's subject."""
+
+    INGRESS = "ingress"
+    ROUTER = "router"
+    WORKER = "worker"
+    CATALOG = "catalog"
+    OPERATOR = "operator"
+    VIEWER = "viewer"
+
+    @property
+    def server_name(self) -> str:
+        """The DNS name that a client requires in this role's certificate, whichever address it dials."""
+        return f"segue-{self}"
+
+
+SERVER_ROLES = frozenset({Role.ROUTER, Role.WORKER, Role.CATALOG})
+"""The roles that serve gRPC."""
+
+_READERS = {Role.OPERATOR, Role.VIEWER}
+
+ALLOWED_ROLES: Mapping[str, set[Role]] = {
+    "/grpc.health.v1.Health/Check": _READERS,
+    "/grpc.health.v1.Health/Watch": _READERS,
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _READERS,
+    # Router
+    "/segue.v1.Router/Attach": {Role.INGRESS},
+    "/segue.v1.Router/Generate": {Role.OPERATOR},
+    "/segue.v1.Router/Cancel": {Role.OPERATOR},
+    "/segue.v1.Router/Explain": {Role.OPERATOR},  # Like Lookup, it confirms whether a guessed prompt is cached.
+    "/segue.v1.Router/ListWorkers": _READERS,
+    "/segue.v1.Router/GetPool": _READERS,
+    "/segue.v1.Router/DrainEndpoint": {Role.OPERATOR},
+    "/segue.v1.Router/SwapGeneration": {Role.OPERATOR},
+    "/segue.v1.Router/SetPoolPolicy": {Role.OPERATOR},
+    # Worker
+    "/segue.v1.Worker/Attach": {Role.ROUTER},
+    "/segue.v1.Worker/Generate": {Role.ROUTER, Role.OPERATOR},
+    "/segue.v1.Worker/Describe": _READERS,
+    "/segue.v1.Worker/Drain": {Role.OPERATOR},
+    "/segue.v1.Worker/FetchChunk": {Role.WORKER},  # A chunk contains its tokens.
+    # Catalog: workers and models
+    "/segue.v1.Catalog/Register": {Role.WORKER},
+    "/segue.v1.Catalog/KeepAlive": {Role.WORKER},
+    "/segue.v1.Catalog/Deregister": {Role.WORKER},
+    "/segue.v1.Catalog/WatchEndpoints": {Role.ROUTER, Role.WORKER, *_READERS},
+    "/segue.v1.Catalog/ResolveName": {Role.ROUTER, *_READERS},
+    "/segue.v1.Catalog/SetName": {Role.OPERATOR},
+    "/segue.v1.Catalog/ListModels": {Role.INGRESS, *_READERS},
+    # Catalog: chunks
+    "/segue.v1.Catalog/Lookup": {Role.ROUTER, Role.WORKER, Role.OPERATOR},
+    "/segue.v1.Catalog/Publish": {Role.WORKER},
+    "/segue.v1.Catalog/SetReplica": {Role.WORKER},
+    "/segue.v1.Catalog/RecordUse": {Role.WORKER},
+    "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
+    "/segue.v1.Catalog/SetDemands": {Role.OPERATOR},
+    "/segue.v1.Catalog/RemoveDemands": {Role.WORKER, Role.OPERATOR},
+    "/segue.v1.Catalog/ListDemands": {Role.OPERATOR},
+    "/segue.v1.Catalog/WatchDemands": {Role.WORKER},
+    "/segue.v1.Catalog/ConfirmRemovals": {Role.WORKER},
+    # Catalog: maintenance
+    "/segue.v1.Catalog/Pin": {Role.OPERATOR},
+    "/segue.v1.Catalog/Unpin": {Role.OPERATOR},
+    "/segue.v1.Catalog/ListPins": {Role.OPERATOR},
+    "/segue.v1.Catalog/SetRetention": {Role.OPERATOR},
+    "/segue.v1.Catalog/ListRetentions": _READERS,
+    "/segue.v1.Catalog/CollectGarbage": {Role.OPERATOR},
+    "/segue.v1.Catalog/Purge": {Role.OPERATOR},
+    "/segue.v1.Catalog/Rebuild": {Role.OPERATOR},
+    "/segue.v1.Catalog/Repair": {Role.OPERATOR},
+    # Catalog: routing decisions and stored responses
+    "/segue.v1.Catalog/AppendDecisions": {Role.ROUTER},
+    "/segue.v1.Catalog/ListDecisions": _READERS,
+    "/segue.v1.Catalog/GetDecision": _READERS,
+    "/segue.v1.Catalog/PutResponse": {Role.INGRESS},
+    "/segue.v1.Catalog/GetResponse": {Role.INGRESS},
+    "/segue.v1.Catalog/DeleteResponse": {Role.INGRESS},
+}
