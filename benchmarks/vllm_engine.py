@@ -4,7 +4,8 @@ Both servers get the same interpreter, engine arguments, threads and prompts, an
 RAM, SSD and a local MinIO throughout.
 
 - Decode throughput counts the tokens that arrive while every stream of a batch is decoding. Each answer completes a
-  chunk in that time. `end_to_end` also includes prefill.
+  chunk in that time, so answers of 64 tokens checkpoint at four times the long-run rate.
+  `end_to_end` also includes prefill.
 - TTFT is measured on a conversation's next turn after kill -9 of the worker: first with its SSD, then without. Files
   may still be in the kernel's page cache. Plain vLLM loses its cache in a restart, so it simply gets that turn as a new
   prompt, and has the advantage of a warm process.
