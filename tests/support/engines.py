@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import shlex
+from pathlib import Path
+from typing import Literal
 
 from tests.support.paths import REPO_ROOT
 
@@ -34,3 +37,14 @@ def vllm_settings(arguments: str = "") -> dict[str, str]:
         # vLLM starts only if this share of the GPU is free, and tests run several engines at once.
         "gpu_memory_utilization": "0.1",
     }
+
+
+def vllm_python_with_runner(runner: Literal["v1", "v2"], folder: Path) -> str:
+    """Write a script into `folder` that stands in for `VLLM_PYTHON` and selects a model runner. GPUs default to V2."""
+    command = ["env", f"VLLM_USE_V2_MODEL_RUNNER={int(runner == 'v2')}"]
+    if (runner, DEVICE) == ("v2", "cpu"):
+        command.append(f"PYTHONPATH={Path(__file__).with_name('vllm_v2')}")
+    script = folder / "python"
+    script.write_text(f'#!/bin/sh\nexec {shlex.join([*command, VLLM_PYTHON])} "$@"\n')
+    script.chmod(0o755)
+    return str(script)

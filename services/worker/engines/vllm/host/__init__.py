@@ -8,7 +8,7 @@ and hide the scheduler's steps. With tensor parallelism, vLLM starts one more pr
 - `arguments` and `model`: the engine arguments and the models that Segue refuses.
 - `server`: the threads that run steps and commands.
 - `pages`: pins, copies and residency in vLLM's prefix cache.
-- `sampling`: translation of requests and outputs, including resumed streams.
+- `sampling` and `masks`: translation of requests and outputs, including resumed streams, and grammar masks.
 - `connector` and `rank`: each rank's copies between its KV cache and the staging memory.
 - `internals`: every use of vLLM's internals.
 """

@@ -197,7 +197,6 @@ class Submit:
     sampling: Sampling = field(default=Sampling(), repr=False)
     stop_token_ids: tuple[int, ...] = ()
     choice_index: int = 0
-    priority: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,123 @@
+"""vLLM workers pass the API cases, and their streams continue identically after kill -9 of a worker or its engine."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+
+import pytest
+from tokenizers import Tokenizer
+
+from cli.embedded.polling import poll
+from libs.contracts.segue.v1 import catalog_pb2
+from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
+from tests.support.api_cases import CASES, MODEL, check_case
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.engines import VLLM_BLOCK_SIZE, vllm_python_with_runner
+from tests.support.processes import alive, descendants
+from tests.support.random_models import write_random_model
+from tests.support.streams import RecordedStream, record_stream
+
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+
+# Each victim gets its own prompt, because the router quarantines a prompt that two workers have died on.
+VICTIMS = ("engine", "worker")
+KILL_AFTER_DELTAS = 12
+
+
+def deploy_vllm(model: str, **worker_settings: str) -> AbstractAsyncContextManager[Deployment]:
+    settings = {"worker_settings": worker_settings, "router_settings": RELAXED_ROUTER_SETTINGS}
+    return deploy(model, engine="vllm", threads=1, sink=print_log, **settings)
+
+
+def shared_memory(pids: Sequence[int]) -> set[Path]:
+    """Return the shared memory that these processes have mapped. A memfd has no file, and ends with its last user."""
+    words = "".join(Path(f"/proc/{pid}/maps").read_text() for pid in pids).split()
+    return {Path(word) for word in words if word.startswith(("/dev/shm/", "/memfd:"))}
+
+
+async def kill_and_await_cleanup(deployment: Deployment, victim: str) -> None:
+    """Kill one process of the busy worker, and check that all its processes and shared memory go with it."""
+    worker = (await deployment.admin.busiest_worker()).child.pid
+    processes = [worker, *descendants(worker)]
+    engine = next(pid for pid in processes[1:] if descendants(pid))  # The parent of the guardian and any ranks.
+    segments = shared_memory(processes)
+    assert Path("/memfd:segue-staging") in segments
+    os.kill(worker if victim == "worker" else engine, signal.SIGKILL)
+    async for _ in poll("the worker and all of vLLM's processes have exited"):
+        if not any(map(alive, processes)):
+            break
+    assert not [segment for segment in segments if segment.exists()]
+
+
+async def assert_survives_kill(
+    deployment: Deployment, victim: str, prompt: Sequence[int], fields: Mapping[str, object]
+) -> RecordedStream:
+    async def kill_once(stream: RecordedStream) -> None:
+        if stream.deltas == KILL_AFTER_DELTAS:
+            await kill_and_await_cleanup(deployment, victim)
+
+    await deployment.wait_until_healthy()
+    undisturbed = await record_stream(deployment, prompt, fields)
+    undisturbed.assert_complete()
+    await deployment.assert_no_leaks()
+    resumed = await record_stream(deployment, prompt, fields, kill_once)
+    resumed.assert_complete()
+    assert (len(set(undisturbed.served["workers"])), len(set(resumed.served["workers"]))) == (1, 2)
+    assert resumed.served["attempt_details"][-1]["resumed_at"] >= KILL_AFTER_DELTAS
+    assert (resumed.tokens, resumed.text) == (undisturbed.tokens, undisturbed.text)
+    return resumed
+
+
+class TestSmolLM2:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    async def smollm2() -> AsyncIterator[Deployment]:
+        async with deploy_vllm(MODEL) as deployment:
+            yield deployment
+
+    @pytest.mark.parametrize("name", CASES)
+    async def test_api_case(self, smollm2: Deployment, name: str) -> None:
+        await smollm2.wait_until_healthy()
+        await check_case(smollm2, name, VLLM_BLOCK_SIZE)
+        await smollm2.assert_no_leaks()
+
+    @pytest.mark.parametrize("victim", VICTIMS)
+    async def test_a_greedy_stream_survives(self, smollm2: Deployment, victim: str) -> None:
+        tokenizer = Tokenizer.from_file(str(smollm2.model_folder / "tokenizer.json"))
+        prompt = tokenizer.encode(f"Once upon a time, there was an old {victim} that").ids
+        await assert_survives_kill(smollm2, victim, prompt, {"max_tokens": 80, "ignore_eos": True})
+
+
+class TestV2Runner:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    async def tiny_v2(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Deployment]:
+        folder = write_random_model("llama", tmp_path_factory.mktemp("model"))
+        python = vllm_python_with_runner("v2", tmp_path_factory.mktemp("runner"))
+        limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
+        async with deploy_vllm(str(folder), vllm_python=python, **limits) as deployment:
+            name = catalog_pb2.ResolveNameRequest(name=deployment.model)
+            (model,) = (await deployment.admin.catalog.ResolveName(name, timeout=TIMEOUT_S)).models
+            assert "-v2-" in model.variant
+            yield deployment
+
+    @pytest.mark.parametrize("victim", VICTIMS)
+    async def test_a_seeded_stream_with_penalties_and_a_schema_survives(self, tiny_v2: Deployment, victim: str) -> None:
+        schema = {"type": "array", "items": {"enum": list(range(100, 200))}, "minItems": 15, "maxItems": 15}
+        fields = {
+            "max_tokens": 400,
+            "temperature": 1.5,
+            "top_p": 0.98,
+            "seed": 2**64 - 1,
+            "repetition_penalty": 1.25,
+            "presence_penalty": 1.0,
+            "frequency_penalty": 1.5,
+            "response_format": {"type": "json_schema", "json_schema": {"name": "numbers", "schema": schema}},
+        }
+        stream = await assert_survives_kill(tiny_v2, victim, random_prompt(60, VICTIMS.index(victim)), fields)
+        assert (len(json.loads(stream.text)), stream.finish_reasons) == (15, ["stop"])
