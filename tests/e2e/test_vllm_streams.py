@@ -97,7 +97,7 @@ class TestV2Runner:
     @pytest.fixture(scope="class")
     @staticmethod
     async def tiny_v2(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Deployment]:
-        folder = write_random_model("llama", tmp_path_factory.mktemp("model"))
+        folder = write_random_model(tmp_path_factory.mktemp("model"))
         python = vllm_python_with_runner("v2", tmp_path_factory.mktemp("runner"))
         limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
         async with deploy_vllm(str(folder), vllm_python=python, **limits) as deployment:

@@ -14,6 +14,17 @@ def _declare_cpu_backend(module):
     module.backends["cpu"] = module.backends["nvidia"]
 
 
+def _keep_comparisons_boolean(module):
+    """The interpreter gives a comparison the type of its operands, and then rejects it as the grammar kernel's mask."""
+    binary_op = module.InterpreterBuilder.binary_op
+
+    def typed_binary_op(*args):
+        result = binary_op(*args)
+        return module.TensorHandle(result.data, module.tl.int1) if result.data.dtype == bool else result
+
+    module.InterpreterBuilder.binary_op = typed_binary_op
+
+
 def _use_pytorch_top_k(module):
     """This is the one sampling kernel that the interpreter cannot run."""
     module.apply_top_k_top_p_triton = module.apply_top_k_top_p_pytorch
@@ -31,6 +42,7 @@ def _keep_async_scheduling(module):
 
 _PATCHES = {
     "triton.backends": _declare_cpu_backend,
+    "triton.runtime.interpreter": _keep_comparisons_boolean,
     "vllm.v1.sample.ops.topk_topp_sampler": _use_pytorch_top_k,
     "vllm.platforms.cpu": _keep_async_scheduling,
 }

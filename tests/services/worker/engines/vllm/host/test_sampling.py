@@ -68,7 +68,7 @@ def submit(host: Host, sampling: Sampling, count: int, earlier: tuple[int, ...] 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A model with sampling defaults and an EOS token, neither of which vLLM may apply."""
-    folder = write_random_model("llama", tmp_path_factory.mktemp("model"))
+    folder = write_random_model(tmp_path_factory.mktemp("model"))
     defaults = {"eos_token_id": EOS, "do_sample": True, "top_k": 1, "repetition_penalty": 2.0, "max_new_tokens": 2}
     (folder / "generation_config.json").write_text(json.dumps(defaults))
     return folder
@@ -210,7 +210,8 @@ def test_an_invalid_job_is_its_own_error(host: Host, sampling: Sampling, fields:
 def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host) -> None:
     other = submit(host, Sampling(), 8)
     job = submit(host, Sampling(grammar='start: /[01]/ loop\nloop: "a" loop'), 9, stop_token_ids=(EOS,))
-    assert job.ended.invalid and len(job.outputs) == 1
+    assert job.ended.invalid and job.outputs
+    assert (0,) not in [output.tokens for output in job.outputs], "the failed step's token must be dropped"
     assert len(other.tokens) == 8
 
 
