@@ -30,6 +30,8 @@ from services.worker.engines.vllm.host.protocol import Ended, Output, Submit
 
 ENGINE_ARGUMENTS: Mapping[str, Any] = {
     "logprobs_mode": "raw_logprobs",
+    "kv_sharing_fast_prefill": False,  # It makes prompt logprobs wrong.
+    "watermark_config": None,  # Only vLLM's front end turns it on for a request.
     # Ingress applies the model's sampling defaults, so these two could have no effect.
     "generation_config": "vllm",
     "override_generation_config": {},
