@@ -112,7 +112,9 @@ class InternalsTest(unittest.TestCase):
         plain, overridden = describe(LLAMA), describe(LLAMA, '--hf-overrides={"rms_norm_eps": 0.01}')
         assert plain == describe(LLAMA, "--max-model-len=512", "--seed=3")
         assert plain != overridden == describe(LLAMA | {"rms_norm_eps": 0.01})
-        assert plain != describe(LLAMA, '--hf-overrides={"rope_parameters": {"rope_theta": 5e5}}')
+        assert plain != describe(
+            LLAMA, '--hf-overrides={"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}'
+        )
 
     def assert_refused(self, name: str, function, *arguments) -> None:
         with self.subTest(name), self.assertRaisesRegex(StartError, name):
