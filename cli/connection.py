@@ -16,6 +16,7 @@ from rich.console import Console
 
 from cli.discovery import DiscoveryError, LocalCluster, find_cluster
 from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.errors import StartError, read_error
 from libs.service.transport import Transport
@@ -85,7 +86,7 @@ def run(
         target: The service to connect to.
         command: Receives the client.
         stub: The generated client class.
-        service: The service's name in error messages.
+        service: The service's role, which its certificate must prove.
 
     Raises:
         typer.Exit: If a call fails, after printing one line to standard error.
@@ -95,7 +96,7 @@ def run(
 
     async def run_on_channel() -> T:
         transport = Transport(ca_file=target.ca_file, cert_file=target.cert_file, key_file=target.key_file)
-        channel = open_channel(address, transport)
+        channel = open_channel(address, transport, Role(service))
         try:
             return await command(stub(channel))
         finally:
@@ -106,9 +107,11 @@ def run(
     except grpc.aio.AioRpcError as error:
         details = read_error(error)
         remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
+        if details.code is grpc.StatusCode.UNAVAILABLE and not (details.reason or target.cert_file):
+            remedy = "; if it uses TLS, pass --ca-file, --cert-file and --key-file"
         fail(f"{service} at {address}: {details.message}{remedy}")
     except StartError as error:
-        fail(f"{error}: {error.remedy}")
+        fail(str(error))
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
 

@@ -25,10 +25,9 @@ from libs.contracts.segue.v1 import (
     worker_pb2,
     worker_pb2_grpc,
 )
+from libs.service.access import Role
 
 _RPC_TIMEOUT_S = 60.0
-# Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
-_CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
 
 
 class AdminClient:
@@ -43,10 +42,8 @@ class AdminClient:
         self._cluster = cluster
         self._model = model
         self._salt = salt(DEFAULT_TENANT, bytes.fromhex(cluster.tenant_secret))
-        self._catalog_channel = grpc.aio.insecure_channel(cluster.catalog_target, _CHANNEL_OPTIONS)
-        self._router_channels = [
-            grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS) for target in cluster.router_targets
-        ]
+        self._catalog_channel = cluster.open_channel(cluster.catalog_target, Role.CATALOG)
+        self._router_channels = [cluster.open_channel(target, Role.ROUTER) for target in cluster.router_targets]
         self._routers = [router_pb2_grpc.RouterStub(channel) for channel in self._router_channels]
         self.catalog = catalog_pb2_grpc.CatalogStub(self._catalog_channel)
         self.router = self._routers[0]

@@ -28,6 +28,9 @@ from cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from cli.embedded.services import ServiceAddress, service_spec
 from cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
 from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
+from libs.service.access import Role
+from libs.service.channel import open_channel
+from libs.service.transport import Transport
 
 EngineName = Literal["native", "vllm", "echo"]
 
@@ -45,6 +48,8 @@ START_ERRORS = (
 _GPU_SHARE = 0.8
 """Fraction of the GPU's memory that the workers split equally. The rest is left for the desktop."""
 _CALL_TIMEOUT_S = 30.0
+# Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
+_CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
 
 
 @dataclass(frozen=True)
@@ -67,6 +72,7 @@ class ClusterSpec:
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
         restart: Whether crashed processes are restarted.
+        tls_dir: Enables mutual TLS. It holds a folder for each role, as `cli.certificates.Issued` writes them.
     """
 
     state: Path
@@ -84,6 +90,7 @@ class ClusterSpec:
     router_settings: Mapping[str, str] = field(default_factory=dict)
     ingress_settings: Mapping[str, str] = field(default_factory=dict)
     restart: bool = True
+    tls_dir: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -155,6 +162,14 @@ class Cluster:
             "router": self.router_metrics_urls[0],
             "ingress": self._ingress_address.metrics_url,
         }
+
+    def open_channel(self, target: str, server: Role) -> grpc.aio.Channel:
+        """Open a channel to one of the services, as an operator. The caller must close it."""
+        if self.spec.tls_dir is None:
+            return grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS)
+        folder = self.spec.tls_dir / Role.OPERATOR
+        transport = Transport(cert_file=folder / "tls.crt", key_file=folder / "tls.key", ca_file=folder / "ca.crt")
+        return open_channel(target, transport, server)
 
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
@@ -247,13 +262,16 @@ class Cluster:
     def _spawn(self, service: str, address: ServiceAddress, settings: Mapping[str, str], name: str = "") -> Child:
         if self.spec.otlp_endpoint:
             settings = {"otlp_endpoint": self.spec.otlp_endpoint, **settings}
+        if self.spec.tls_dir:
+            files = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
+            settings = {**{key: str(self.spec.tls_dir / service / file) for key, file in files.items()}, **settings}
         return self._supervisor.spawn(service_spec(service, address, settings, name=name, restart=self.spec.restart))
 
     async def _wait_for_discovery(self) -> None:
         """Wait for all workers and models to be known. Services already report ready with the first of each."""
         for target in self.router_targets:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
-                if await _connected_workers(target) >= set(self.workers):
+                if await _connected_workers(self, target) >= set(self.workers):
                     break
         async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
             if await asyncio.to_thread(_count_served_models, self.metrics_urls["ingress"]) >= len(self.model_folders):
@@ -290,8 +308,8 @@ def available_cores() -> int:
     return os.cpu_count() or 1
 
 
-async def _connected_workers(router_target: str) -> set[str]:
-    async with grpc.aio.insecure_channel(router_target) as channel:
+async def _connected_workers(cluster: Cluster, router_target: str) -> set[str]:
+    async with cluster.open_channel(router_target, Role.ROUTER) as channel:
         router = router_pb2_grpc.RouterStub(channel)
         response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
     return {status.endpoint.worker for status in response.workers if status.listed and status.heartbeat.sequence}

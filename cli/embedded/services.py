@@ -55,6 +55,8 @@ def service_spec(
     """
     settings = {"listen": address.target, "metrics_listen": address.metrics, **settings}
     env = {f"SEGUE_{service}_{key}".upper(): value for key, value in settings.items()}
+    # The user's shell may name an operator certificate for another cluster. An empty variable counts as unset.
+    env |= {f"SEGUE_TLS_{kind}_FILE": "" for kind in ("CERT", "KEY", "CA")}
     # Without these limits, every numerical library in every process starts one thread per core.
     env |= {
         "OMP_NUM_THREADS": settings.get("threads", "1"),

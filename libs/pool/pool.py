@@ -115,10 +115,7 @@ def _describe_target(target: Target) -> str:
 
 
 Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
-"""Opens a stream to an endpoint for the lifetime of one tunnel. Any exception counts as a failed dial.
-
-With mutual TLS, it must verify that the peer's certificate names the endpoint's worker.
-"""
+"""Opens a stream to an endpoint for the lifetime of one tunnel. Any exception counts as a failed dial."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,5 +4,5 @@ A service's `__main__` calls `lifecycle.main(Settings, build)`. That loads the `
 `telemetry`, and starts a `grpc_server`, whose `interceptors` turn `errors` into gRPC statuses.
 
 Clients use `channel` to connect and `watch` to follow a stream. `transport` holds the TLS and keepalive options that
-clients and servers must agree on.
+clients and servers must agree on. `access` lists the RPCs that each role may call, and `auth` enforces that list.
 """

@@ -1,6 +1,6 @@
 """The roles in Segue's certificates, and the RPCs that each role may call. SECURITY.md explains the design.
 
-`ALLOWED_ROLES` is the whole policy. A call is refused unless it is listed there, so a new RPC needs a new line. A
+A call is refused unless `ALLOWED_ROLES` lists it, so a new RPC needs a new line there. Apart from the health check, a
 service's role is listed only for calls that the service makes. `viewer` is listed only for calls that change nothing
 and return no tokens, salts or stored responses.
 """
@@ -33,7 +33,7 @@ SERVER_ROLES = frozenset({Role.ROUTER, Role.WORKER, Role.CATALOG})
 _READERS = {Role.OPERATOR, Role.VIEWER}
 
 ALLOWED_ROLES: Mapping[str, set[Role]] = {
-    "/grpc.health.v1.Health/Check": _READERS,
+    "/grpc.health.v1.Health/Check": set(Role),  # A probe may use the pod's own certificate.
     "/grpc.health.v1.Health/Watch": _READERS,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _READERS,
     # Router
@@ -89,3 +89,16 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/GetResponse": {Role.INGRESS},
     "/segue.v1.Catalog/DeleteResponse": {Role.INGRESS},
 }
+
+HIDDEN_FROM_VIEWERS = frozenset(
+    {
+        # The hashes of a chunk and its parent are enough to test guesses of its tokens, without the salt.
+        "segue.v1.Heartbeat.resident",
+        "segue.v1.Heartbeat.gone",
+        "segue.v1.Candidate.prefix_hash",
+        "segue.v1.DecisionRecord.drawn_by",
+        # An error message can quote the request.
+        "segue.v1.DecisionAttempt.detail",
+    }
+)
+"""Fields that are cleared in every response to a viewer."""

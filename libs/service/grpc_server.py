@@ -1,4 +1,4 @@
-"""A grpc.aio server with health checks, reflection, error translation and TLS.
+"""A grpc.aio server with health checks, reflection, error translation, mutual TLS and authorization.
 
 grpc.health.v1 reports the same status for the whole server ("") and for each service name. The status is NOT_SERVING
 until `set_serving(True)`, and permanently NOT_SERVING after `begin_shutdown`.
@@ -16,6 +16,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from libs.service import telemetry
+from libs.service.auth.interceptor import AccessInterceptor
 from libs.service.errors import StartError
 from libs.service.interceptors import ErrorInterceptor
 from libs.service.transport import Transport
@@ -80,10 +81,12 @@ class GrpcServer:
     def __init__(self, listen: str, transport: Transport) -> None:
         self._listen = listen
         self._transport = transport
+        self.access = AccessInterceptor()
         # Tracing is outermost, so that spans record the status that the error interceptor produces.
-        self._server = grpc.aio.server(
-            interceptors=[*telemetry.server_interceptors(), ErrorInterceptor()], options=transport.server_options()
-        )
+        interceptors = [*telemetry.server_interceptors(), ErrorInterceptor()]
+        if transport.cert_file:
+            interceptors.append(self.access)
+        self._server = grpc.aio.server(interceptors=interceptors, options=transport.server_options())
         self._health = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         self._service_names: list[str] = []
@@ -109,18 +112,18 @@ class GrpcServer:
 
         Raises:
             BindError: If the address cannot be bound.
-            TlsFileError: If a TLS file cannot be read.
+            TlsFileError: If the TLS files cannot be used.
         """
         self._listen = listen or self._listen
         await self.set_serving(False)
         names, pool = (*self._service_names, health.SERVICE_NAME, reflection.SERVICE_NAME), cast(Any, _ReflectionPool())
         reflection.enable_server_reflection(names, self._server, pool)
-        credentials = self._transport.server_credentials()
+        tls = self._transport.tls
         try:
-            if credentials is None:
+            if tls is None:
                 self.port = self._server.add_insecure_port(self._listen)
             else:
-                self.port = self._server.add_secure_port(self._listen, credentials)
+                self.port = self._server.add_secure_port(self._listen, tls.server_credentials())
         except RuntimeError as error:
             self.port = 0
             cause = str(error)

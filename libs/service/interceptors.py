@@ -22,7 +22,7 @@ from libs.service.logs import get_logger
 log = get_logger(__name__)
 
 # grpc.aio gives no types for a handler's request or response; they pass through untouched.
-_Behavior = Callable[[Any, Any], Any]
+Behavior = Callable[[Any, Any], Any]
 _Continuation = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 
 
@@ -38,7 +38,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-a
         return wrap_handler(handler, lambda behavior: _with_error_handling(behavior, str(handler_call_details.method)))
 
 
-def wrap_handler(handler: Any, wrap: Callable[[_Behavior], _Behavior]) -> Any:
+def wrap_handler(handler: Any, wrap: Callable[[Behavior], Behavior]) -> Any:
     """Return a copy of a unary or streaming RPC handler whose function is wrapped by `wrap`."""
     kind = (
         ("stream" if handler.request_streaming else "unary")
@@ -49,7 +49,7 @@ def wrap_handler(handler: Any, wrap: Callable[[_Behavior], _Behavior]) -> Any:
     return make_handler(wrap(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
 
 
-def _with_error_handling(behavior: _Behavior, method: str) -> _Behavior:
+def _with_error_handling(behavior: Behavior, method: str) -> Behavior:
     # grpc.aio inspects a handler to see whether it yields or writes its responses, so the wrapper must match.
     if inspect.isasyncgenfunction(behavior):
 

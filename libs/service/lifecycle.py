@@ -35,11 +35,13 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, NoReturn, TypeVar
 
 from libs.service import logs, telemetry
+from libs.service.auth.interceptor import AccessCounters
+from libs.service.auth.tls_files import TlsCounters
 from libs.service.errors import ServiceError, StartError
 from libs.service.grpc_server import GrpcServer
 from libs.service.logs import get_logger
 from libs.service.metrics import Metrics
-from libs.service.settings import ServiceSettings, SettingsError, load
+from libs.service.settings import ServiceSettings, SettingsError, is_loopback, load
 from libs.service.transport import Transport
 from libs.supervision import handle_crashes
 
@@ -115,7 +117,7 @@ class Service:
         `build` calls this only if it needs the port. Otherwise the server starts when `build` returns.
 
         Raises:
-            StartError: If the address cannot be bound or a TLS file cannot be read.
+            StartError: If the address cannot be bound.
         """
         self._started = True
         return await self._grpc.start(listen)
@@ -154,6 +156,7 @@ class Service:
 
     async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
         try:
+            self._load_tls()
             await self.metrics.start(self.settings.metrics_listen)
             await self._unless_stopped(build(self))
             if not self._stopping.is_set():
@@ -173,6 +176,14 @@ class Service:
         finally:
             self._stopping.set()
             await self._shut_down()
+
+    def _load_tls(self) -> None:
+        """Check the TLS files before a slow `build`, and export their metrics."""
+        if (tls := self.transport.tls) is not None:
+            self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
+            self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, ("method", "role"))
+        elif not is_loopback(self.settings.listen):
+            log.warning("listening beyond loopback without TLS, because `insecure` is set", listen=self.settings.listen)
 
     async def _unless_stopped(self, work: Awaitable[None]) -> None:
         """Await `work`, but cancel it if shutdown is requested first."""

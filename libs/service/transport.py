@@ -8,21 +8,17 @@ derive their options from one `Transport`. Servers allow twice the configured pi
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
-import grpc
-
-from libs.service.errors import StartError
+from libs.service.access import Role
+from libs.service.auth.tls_files import TlsFileError, TlsFiles
 from libs.service.settings import ServiceSettings
 
 Options = list[tuple[str, int | str]]
 
 # How long a ping may stay unanswered before the connection counts as dead.
 _KEEPALIVE_TIMEOUT_MS = 10_000
-
-
-class TlsFileError(StartError):
-    """A TLS file cannot be read."""
 
 
 @dataclass(frozen=True)
@@ -32,9 +28,10 @@ class Transport:
     Attributes:
         keepalive_s: Seconds between pings on an idle connection. gRPC's minimum is 1.
         max_message_bytes: Maximum message size in either direction.
-        cert_file: This service's PEM certificate chain. Setting it enables TLS.
+        cert_file: This service's PEM certificate chain. Mutual TLS needs all three files, and plaintext none.
         key_file: The certificate's private key.
-        ca_file: CA certificates for verifying the other side. Setting it enables mutual TLS.
+        ca_file: CA certificates for verifying the other side.
+        role: The role that the certificate must have, or None to accept any.
     """
 
     keepalive_s: float = 20.0
@@ -42,6 +39,7 @@ class Transport:
     cert_file: Path | None = None
     key_file: Path | None = None
     ca_file: Path | None = None
+    role: Role | None = None
 
     @classmethod
     def of(cls, settings: ServiceSettings) -> Transport:
@@ -51,16 +49,17 @@ class Transport:
             settings.tls_cert_file,
             settings.tls_key_file,
             settings.tls_ca_file,
+            Role(settings.service) if settings.tls_cert_file else None,
         )
 
-    @property
-    def secure(self) -> bool:
-        return self.cert_file is not None
-
-    @property
-    def mutual(self) -> bool:
-        """Whether clients must present a certificate too."""
-        return self.secure and self.ca_file is not None
+    @cached_property
+    def tls(self) -> TlsFiles | None:
+        """The TLS files, or None for plaintext. The first use loads them and may raise `TlsFileError`."""
+        if self.cert_file and self.key_file and self.ca_file:
+            return TlsFiles(self.cert_file, self.key_file, self.ca_file, self.role)
+        if self.cert_file or self.key_file or self.ca_file:
+            raise TlsFileError("mutual TLS needs a certificate, its key and a CA file", remedy="give all three")
+        return None
 
     @property
     def _keepalive_ms(self) -> int:
@@ -100,29 +99,3 @@ class Transport:
             # Only the caller knows whether a call is safe to retry.
             ("grpc.enable_retries", 0),
         ]
-
-    def server_credentials(self) -> grpc.ServerCredentials | None:
-        """Load the server's credentials, or return None without TLS. May raise `TlsFileError`."""
-        if self.cert_file is None or self.key_file is None:
-            return None
-        ca = _read_pem(self.ca_file) if self.ca_file else None
-        pair = (_read_pem(self.key_file), _read_pem(self.cert_file))
-        return grpc.ssl_server_credentials([pair], root_certificates=ca, require_client_auth=ca is not None)
-
-    def channel_credentials(self) -> grpc.ChannelCredentials | None:
-        """Load the client's credentials, or return None without TLS. May raise `TlsFileError`."""
-        if self.cert_file is None or self.key_file is None:
-            return None
-        ca = _read_pem(self.ca_file) if self.ca_file else None
-        return grpc.ssl_channel_credentials(
-            ca, private_key=_read_pem(self.key_file), certificate_chain=_read_pem(self.cert_file)
-        )
-
-
-def _read_pem(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise TlsFileError(
-            f"{path} cannot be read ({error.strerror})", remedy="check the tls_*_file settings"
-        ) from None

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.errors import StartError
 from libs.service.lifecycle import Service
@@ -91,7 +92,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     tokenizers = await _load_tokenizers(settings)
     registry = await service.enter(Registry())
     tunnels = RouterTunnels(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
-    catalog = await service.enter(open_channel(settings.catalog, service.transport))
+    catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
     api = ApiContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),

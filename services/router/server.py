@@ -22,6 +22,7 @@ from libs.controller.routing.fact_cache import FactCache
 from libs.controller.routing.fleet import Fleet
 from libs.controller.wire.codec import TunnelCodec
 from libs.pool.policy import PoolPolicy
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
@@ -75,7 +76,7 @@ class Router:
         feed, spawn = self.events.publish, service.spawn
 
         # Catalog clients.
-        catalog = open_channel(settings.catalog, service.transport)
+        catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
         service.on_close("catalog", partial(catalog.close, None))
         self.endpoints = EndpointMap(catalog, settings.catalog)
         self.models = ModelResolver(catalog, settings.models_refresh_s, spawn, on_change=self._replan_waiting)

@@ -12,6 +12,7 @@ from functools import partial
 import grpc
 
 from libs.contracts.segue.v1 import worker_pb2_grpc
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.logs import get_logger
@@ -38,7 +39,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     """
     if settings.crash_on:
         log.warning("test hook enabled: prompts with this sequence kill the process", crash_on=settings.crash_on)
-    catalog = open_channel(settings.catalog, service.transport)
+    catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
     service.on_close("catalog channel", partial(catalog.close, None))
     engine = await _create_engine(settings, service)
     if settings.engine == "vllm" and "max_requests" not in settings.model_fields_set:
@@ -97,7 +98,7 @@ async def _open_storage(
         layout=engine.describe().layout,
         catalog=catalog,
         prefill=engine.prefill_costs,
-        open_peer=partial(open_channel, transport=service.transport),
+        open_peer=partial(open_channel, transport=service.transport, server=Role.WORKER),
     )
     storage.export(service.metrics)
     return storage

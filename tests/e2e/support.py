@@ -12,8 +12,10 @@ from typing import Any
 import grpc
 
 from cli.demo.api_client import Answer
+from cli.embedded.children import Sink
 from cli.embedded.polling import poll
 from libs.contracts.segue.v1 import catalog_pb2, pool_pb2, router_pb2
+from libs.service.access import Role
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.processes import CommandResult, run_command
 
@@ -26,7 +28,7 @@ SAMPLED: Sampling = {"temperature": 0.75, "top_p": 0.875, "seed": 11}
 """These values are exact in float32, so the worker and the reference model sample from the same distribution."""
 
 
-def deploy_tiny(**options: Any) -> AbstractAsyncContextManager[Deployment]:
+def deploy_tiny(sink: Sink | None = None, **options: Any) -> AbstractAsyncContextManager[Deployment]:
     """Run a cluster on the tiny model. Its logs are printed, so pytest shows them when a test fails."""
     return deploy(
         "tiny",
@@ -34,7 +36,7 @@ def deploy_tiny(**options: Any) -> AbstractAsyncContextManager[Deployment]:
         # The tiny model prefills faster than any tier can load. Very small batches slow it down until restoring wins.
         worker_settings=RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16"},
         router_settings=RELAXED_ROUTER_SETTINGS,
-        sink=print_log,
+        sink=sink or print_log,
         **options,
     )
 
@@ -61,11 +63,19 @@ def assert_history_reused(previous: Answer, answer: Answer) -> None:
     assert served.cached_tokens + served.computed_tokens == served.prompt_tokens
 
 
-async def run_segue(deployment: Deployment, *arguments: str) -> CommandResult:
+async def run_segue(deployment: Deployment, *arguments: str, role: Role = Role.OPERATOR) -> CommandResult:
     """Run a `segue` command against the deployment."""
+    return await run_command([*SEGUE, *arguments], TIMEOUT_S, env=cli_environment(deployment, role))
+
+
+def cli_environment(deployment: Deployment, role: Role = Role.OPERATOR) -> dict[str, str]:
+    """Return an environment that points `segue` at the deployment, with the role's certificate if it uses TLS."""
     cluster = deployment.cluster
     env = os.environ | {"SEGUE_CATALOG": cluster.catalog_target, "SEGUE_ROUTER": cluster.router_target}
-    return await run_command([*SEGUE, *arguments], TIMEOUT_S, env=env)
+    if cluster.spec.tls_dir:
+        files = {"CERT": "tls.crt", "KEY": "tls.key", "CA": "ca.crt"}
+        env |= {f"SEGUE_TLS_{kind}_FILE": str(cluster.spec.tls_dir / role / name) for kind, name in files.items()}
+    return env
 
 
 async def pool_status(deployment: Deployment) -> pool_pb2.PoolStatus:

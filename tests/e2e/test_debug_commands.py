@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cli.embedded.binaries import GRPCURL, ensure
-from tests.e2e.support import TIMEOUT_S, recorded_attempts
+from tests.e2e.support import TIMEOUT_S, cli_environment, recorded_attempts
 from tests.support.deployment import Deployment
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command, start_process
@@ -46,6 +46,14 @@ def shell_commands(markdown: str) -> list[str]:
     return [line for block in blocks for line in block.replace("\\\n", " ").splitlines() if line.strip()]
 
 
+def with_certificate(command: str, page: str) -> str:
+    """Apply the page's table of replacements for a cluster with TLS."""
+    if server := re.search(r"\$(ROUTER|WORKER|CATALOG)", command):
+        for plain, secure in re.findall(r"^\| (?:grpcurl|buf) \| `(.+)` \| `(.+)` \|$", page, re.MULTILINE):
+            command = command.replace(plain, secure.replace("ROLE", server[1].lower()))
+    return command
+
+
 async def run(command: str, env: dict[str, str]) -> str:
     """Return a shell command's output, or the first message if the command is an endless watch."""
     argv = ["bash", "-eu", "-o", "pipefail", "-c", command]
@@ -60,9 +68,14 @@ async def run(command: str, env: dict[str, str]) -> str:
 
 @pytest.mark.slow
 async def test_every_command_gives_the_documented_answer(deployment: Deployment) -> None:
+    await check_every_command(deployment)
+
+
+async def check_every_command(deployment: Deployment) -> None:
+    """Run the page against a cluster with or without TLS."""
     page, cluster = DOCUMENT.read_text(encoding="utf-8"), deployment.cluster
     folders = Path(sys.executable).parent, (await ensure(GRPCURL)).parent, *os.get_exec_path()
-    env = os.environ | {
+    env = cli_environment(deployment) | {
         "PATH": os.pathsep.join(map(str, folders)),
         "COLUMNS": "200",
         "ROUTER": cluster.router_target,
@@ -76,6 +89,8 @@ async def test_every_command_gives_the_documented_answer(deployment: Deployment)
     }
     calls = []
     for command in shell_commands(page):
+        if cluster.spec.tls_dir:
+            command = with_certificate(command, page)
         if assignment := re.match(r"([A-Z]+)=", command):
             env[assignment[1]] = await run(f'{command}\nprintf %s "${assignment[1]}"', env)
         else:
@@ -84,7 +99,6 @@ async def test_every_command_gives_the_documented_answer(deployment: Deployment)
     answer = await deployment.api.complete(json.loads(env["TOKENS"]), 8)
     await deployment.admin.wait_until_durable(answer.processed)
     await recorded_attempts(deployment, answer.served.request_id)
-    env |= {"SEGUE_ROUTER": cluster.router_target, "SEGUE_CATALOG": cluster.catalog_target}
     inline = [f"{command} --once" for command in re.findall(r"`(segue top[^`]*)`", page)]
     inline += [f"{command} {answer.served.request_id}" for command in re.findall(r"`(segue decisions[^`]*) ID`", page)]
 

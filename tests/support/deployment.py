@@ -96,6 +96,7 @@ async def deploy(
     router_settings: Mapping[str, str] | None = None,
     ingress_settings: Mapping[str, str] | None = None,
     restart: bool = True,
+    tls_dir: Path | None = None,
     sink: Sink | None = None,
 ) -> AsyncIterator[Deployment]:
     """Run a cluster on `DEVICE`. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder."""
@@ -115,6 +116,7 @@ async def deploy(
                 router_settings=router_settings or {},
                 ingress_settings=ingress_settings or {},
                 restart=restart,
+                tls_dir=tls_dir,
             )
             # Reusing an idle connection would race with the server's keep-alive timeout on a busy machine.
             limits = httpx.Limits(max_keepalive_connections=0)

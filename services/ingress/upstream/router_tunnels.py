@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from libs.backoff import Backoff
 from libs.controller.wire.merging import merge_deliveries
 from libs.counters import counter, gauge
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.logs import get_logger
 from libs.service.transport import Transport
@@ -65,7 +66,7 @@ class RouterTunnels:
         self._dns_refresh_s = dns_refresh_s
         self._handlers = Handlers(merge=merge_deliveries)
         self._hostnames: dict[str, str] = {}
-        """The hostname that each address's TLS certificate must match; empty for a configured IP address."""
+        """The hostname from which each address was resolved."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._up: list[Tunnel] = []
         self._changed = asyncio.Event()
@@ -122,11 +123,11 @@ class RouterTunnels:
             except (OSError, TimeoutError) as error:
                 self.counters.resolve_failures += 1
                 log.warning("router name cannot be resolved", router=router, reason=str(error) or "timed out")
-                resolved = {known: name for known, name in self._hostnames.items() if name in (host, "")} | resolved
+                resolved = {known: name for known, name in self._hostnames.items() if name == host} | resolved
                 continue
             for family, _, _, _, address in records:
                 literal = f"[{address[0]!s}]" if family == socket.AF_INET6 else str(address[0])
-                resolved.setdefault(f"{literal}:{address[1]!s}", "" if host == address[0] else host)
+                resolved.setdefault(f"{literal}:{address[1]!s}", host)
         return resolved
 
     async def _maintain_tunnel(self, address: str) -> None:
@@ -134,18 +135,18 @@ class RouterTunnels:
         failures = 0
         loop = asyncio.get_running_loop()
         try:
-            while (name := self._hostnames.get(address)) is not None:
+            while address in self._hostnames:
                 started = loop.time()
-                await self._run_tunnel(address, name)
+                await self._run_tunnel(address)
                 failures = 0 if loop.time() - started > _STABLE_AFTER_S else failures + 1
                 await asyncio.sleep(_REDIAL_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
         finally:
             self._tasks.pop(address, None)
 
-    async def _run_tunnel(self, address: str, name: str) -> None:
+    async def _run_tunnel(self, address: str) -> None:
         """Dial one tunnel and run it until it closes."""
         self.counters.dials += 1
-        channel = open_channel(address, self._transport, server_name=name)
+        channel = open_channel(address, self._transport, Role.ROUTER)
         tunnel = Tunnel(dial(channel, address, SERVICE), self._registry, Side.DIALING, self._handlers)
         running = asyncio.create_task(tunnel.run(), name=f"tunnel to router {address}")
         try:

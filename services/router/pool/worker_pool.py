@@ -19,6 +19,7 @@ from libs.pool.model import Cell, Endpoint, WorkerTarget
 from libs.pool.policy import PoolPolicy
 from libs.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
 from libs.pool.readiness import Readiness
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.logs import get_logger
 from libs.service.transport import Transport
@@ -86,9 +87,7 @@ class WorkerPool:
 
     @asynccontextmanager
     async def _connect(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
-        # With mutual TLS, the certificate must name this worker, regardless of its address.
-        server_name = endpoint.worker if self._transport.mutual else ""
-        channel = open_channel(endpoint.address, self._transport, server_name=server_name)
+        channel = open_channel(endpoint.address, self._transport, Role.WORKER)
         try:
             yield dial(channel, endpoint.address, SERVICE, metadata=self._metadata)
         finally:

@@ -15,6 +15,7 @@ import grpc
 from libs.contracts.segue.v1 import catalog_pb2, common_pb2, worker_pb2, worker_pb2_grpc
 from libs.controller.protocol import DeclineReason, Delta, Offer, OfferReply, Result
 from libs.controller.wire.convert import from_proto, to_proto
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.errors import read_error
 from libs.service.transport import Transport
@@ -48,8 +49,7 @@ class DirectCalls:
             raise DirectCallError(f"worker {worker} is not in the endpoint map, or is drained")
         address = addresses[offer.assignment.attempt % len(addresses)]
         self.call_count += 1
-        server_name = worker if self._transport.mutual else ""
-        channel = open_channel(address, self._transport, server_name=server_name)
+        channel = open_channel(address, self._transport, Role.WORKER)
         try:
             stub: Any = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
             async for event in stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000):

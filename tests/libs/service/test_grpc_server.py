@@ -1,4 +1,4 @@
-"""The gRPC server and channel together: errors, health, keepalive, message sizes, TLS and reflection."""
+"""The gRPC server and channel together: errors, health, keepalive, message sizes and reflection."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -17,8 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from libs.service.channel import open_channel
 from libs.service.errors import ServiceError, read_error
 from libs.service.grpc_server import BindError, GrpcServer
-from libs.service.transport import TlsFileError, Transport
-from tests.support import certificates
+from libs.service.transport import Transport
 
 # grpc.aio has one completion queue per process, which does not tolerate a new event loop per test.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -305,52 +303,6 @@ async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogC
         await server.stop(1)
     failed = [record for record in caplog.records if record.levelname == "ERROR" and record.name != "asyncio"]
     assert failed == []
-
-
-@pytest.fixture(scope="module")
-def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a CA, its certificates for localhost and router.test, and an untrusted certificate."""
-    folder = tmp_path_factory.mktemp("pki")
-    for name in ("ca", "untrusted"):
-        certificates.create_authority(folder, name)
-    for name, alternatives in (("node", "DNS:localhost,IP:127.0.0.1"), ("named", "DNS:router.test")):
-        certificates.create_certificate(folder, name, alternatives)
-    return folder
-
-
-async def test_mutual_tls(pki: Path) -> None:
-    transport = Transport(cert_file=pki / "node.pem", key_file=pki / "node.key", ca_file=pki / "ca.pem")
-    untrusted_transport = Transport(
-        cert_file=pki / "untrusted.pem", key_file=pki / "untrusted.key", ca_file=pki / "ca.pem"
-    )
-    async with served(transport) as server:
-        async with open_channel(server.target, transport) as channel:
-            assert await call(channel, "Unary", b"fine") == [b"fine"]
-        for untrusted in (untrusted_transport, Transport()):
-            async with open_channel(server.target, untrusted) as channel:
-                with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await channel.unary_unary("/test.Faulty/Unary")(b"fine", timeout=2)
-                assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-
-
-async def test_server_name_overrides_the_verified_host(pki: Path) -> None:
-    named = Transport(cert_file=pki / "named.pem", key_file=pki / "named.key", ca_file=pki / "ca.pem")
-    async with served(named) as server:
-        async with open_channel(server.target, named, server_name="router.test") as channel:
-            assert await call(channel, "Unary", b"fine") == [b"fine"]
-        for wrong in ("", "other.test"):
-            async with open_channel(server.target, named, server_name=wrong) as channel:
-                with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await channel.unary_unary("/test.Faulty/Unary")(b"fine", timeout=2)
-                assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-
-
-async def test_missing_tls_file_is_named(tmp_path: Path) -> None:
-    transport = Transport(cert_file=tmp_path / "none.pem", key_file=tmp_path / "none.key")
-    with pytest.raises(TlsFileError, match=r"none\.(pem|key) cannot be read"):
-        await GrpcServer("127.0.0.1:0", transport).start()
-    with pytest.raises(TlsFileError):
-        open_channel("127.0.0.1:1", transport)
 
 
 async def test_channel_reconnects_to_a_restarted_server() -> None:

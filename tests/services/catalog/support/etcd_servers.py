@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from aetcd import rpc
 
+from cli.certificates import Authority
 from cli.embedded.children import Child, ChildSpec, Supervisor
 from cli.embedded.etcd import EtcdServer, find_etcd
 from cli.embedded.polling import poll
@@ -19,7 +20,6 @@ from cli.embedded.ports import free_ports
 from services.catalog.etcd.client import EtcdClient, Tls
 from services.catalog.etcd.errors import EtcdUnavailableError
 from services.catalog.etcd.transaction import prefix_end
-from tests.support.certificates import create_authority, create_certificate
 
 
 class DisposableEtcd:
@@ -82,9 +82,12 @@ class SecuredEtcd:
 
 @asynccontextmanager
 async def secured_etcd(folder: Path) -> AsyncIterator[SecuredEtcd]:
-    create_authority(folder, "ca")
+    authority = Authority.create()
+    (folder / "ca.pem").write_bytes(authority.certificate)
     for name in ("server", "client"):
-        create_certificate(folder, name, "IP:127.0.0.1,DNS:localhost")
+        issued = authority.issue("node", ["127.0.0.1", "localhost"])
+        (folder / f"{name}.pem").write_bytes(issued.certificate)
+        (folder / f"{name}.key").write_bytes(issued.key)
     tls = Tls(*((folder / name).read_bytes() for name in ("ca.pem", "client.pem", "client.key")))
     client_port, peer_port = free_ports(2)
     endpoint, peer_url = f"127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"

@@ -7,11 +7,9 @@ import socket
 from collections import Counter
 from typing import Any
 
-import grpc
 import pytest
 
 from libs.backoff import Backoff
-from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from libs.tunnel import Registry
 from services.ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
@@ -77,27 +75,6 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
         assert registry.snapshot().tunnels == 0
-
-
-async def test_tls_verifies_the_configured_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
-    server_names: dict[str, str] = {}
-
-    def record_channel(target: str, transport: Transport, *, server_name: str = "") -> grpc.aio.Channel:
-        server_names[target] = server_name
-        return open_channel(target, transport, server_name=server_name)
-
-    monkeypatch.setattr("services.ingress.upstream.router_tunnels.open_channel", record_channel)
-    async with fake_router(generates([])) as router_a, fake_router(generates([])) as router_b, Registry() as registry:
-        port = address_of(router_b.address)[1]
-        tunnels = RouterTunnels([router_a.address, f"localhost:{port}"], Transport(), registry, dns_refresh_s=60)
-        running = asyncio.create_task(tunnels.run())
-        try:
-            await eventually(lambda: tunnels.counters.up == 2, "both up")
-        finally:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
-    assert server_names[router_a.address] == ""
-    assert server_names[f"127.0.0.1:{port}"] == "localhost"
 
 
 async def test_redials_back_off_with_full_jitter(monkeypatch: pytest.MonkeyPatch) -> None:

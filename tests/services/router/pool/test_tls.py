@@ -1,4 +1,4 @@
-"""With mutual TLS, every tunnel and direct call verifies that the certificate names the expected worker."""
+"""With mutual TLS, every tunnel and direct call verifies that the server has a worker's certificate."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2
 from libs.controller.protocol import ErrorDelivery, StatusCode
+from libs.service.access import Role
 from libs.tunnel import CloseReason
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
-from tests.services.router.support.pki import Authority
+from tests.support.certificates import Pki
 
 SETTINGS = {"offer_timeout_ms": 20_000, "pool": {"pick_mode": "round-robin", "flap_s": 0}}
 """Offers do not time out on a busy machine, tunnels are used in order, and restarts cause no quarantine."""
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("pki"))
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Pki:
+    return Pki(tmp_path_factory.mktemp("pki"))
 
 
 async def tunnels(harness: Harness) -> dict[str, int]:
@@ -35,7 +36,7 @@ async def wait_for_failed_dials(harness: Harness, count: int = 3) -> None:
     await eventually(lambda: harness.metric("pool_dial_failures_total") >= before + count, "dials that fail")
 
 
-async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Authority) -> None:
+async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> None:
     async with running(None, None, identity=authority, **SETTINGS) as harness:
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
         for worker in harness.workers:
@@ -54,10 +55,10 @@ async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Authorit
         assert harness.metric("pool_dial_failures_total") == 0
 
 
-async def test_worker_with_another_workers_certificate_gets_no_tunnel(authority: Authority) -> None:
+async def test_worker_with_another_roles_certificate_gets_no_tunnel(authority: Pki) -> None:
     async with (
         running(Job.run, identity=authority, **SETTINGS) as harness,
-        scripted_worker("w1", Job.run, transport=authority("w0")) as impostor,
+        scripted_worker("w1", Job.run, transport=authority(Role.CATALOG)) as impostor,
     ):
         await harness.catalog.put(impostor.endpoint)
         await wait_for_failed_dials(harness)
@@ -67,34 +68,34 @@ async def test_worker_with_another_workers_certificate_gets_no_tunnel(authority:
         assert harness.router.monitor.registry.record("w1") is None
         assert (await tunnels(harness))["w1"] == 0
         await impostor.kill()
-        impostor.transport = authority("w1")
+        impostor.transport = authority(Role.WORKER)
         await impostor.start()
         await eventually(lambda: len(impostor.tunnels) == 2, "two tunnels with the correct certificate")
 
 
-async def test_address_reused_by_another_worker_gets_no_tunnel(authority: Authority) -> None:
-    """The endpoint map is outdated: w1 now listens at the address of w0."""
+async def test_address_reused_by_another_service_gets_no_tunnel(authority: Pki) -> None:
+    """The endpoint map is outdated: a router now listens at the address of w0."""
     async with running(None, identity=authority, **SETTINGS) as harness:
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
         before = len(harness.worker.tunnels)
         await harness.worker.kill()
-        harness.worker.transport = authority("w1")
+        harness.worker.transport = authority(Role.ROUTER)
         await harness.worker.start()
         stream = await harness.ingress.submit()
         await wait_for_failed_dials(harness, 6)
         assert len(harness.worker.tunnels) == before and not harness.worker.jobs
         await harness.worker.kill()
-        harness.worker.transport = authority("w0")
+        harness.worker.transport = authority(Role.WORKER)
         await harness.worker.restart()
         (await harness.worker.next()).run()
         await stream.completed(4)
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
 
 
-@pytest.mark.parametrize(("certificate_name", "served"), [("w9", True), ("w0", False)])
-async def test_direct_call_verifies_the_worker_name(authority: Authority, certificate_name: str, served: bool) -> None:
+@pytest.mark.parametrize(("role", "served"), [(Role.WORKER, True), (Role.ROUTER, False)])
+async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served: bool) -> None:
     async with (
-        direct_only_worker(authority(certificate_name)) as (worker, address),
+        direct_only_worker(authority(role)) as (worker, address),
         running(pool={"no_coverage": "direct"}, max_attempts=2, identity=authority, offer_timeout_ms=20_000) as harness,
     ):
         await harness.catalog.put(
@@ -110,11 +111,11 @@ async def test_direct_call_verifies_the_worker_name(authority: Authority, certif
         assert not worker.requests and harness.metric("direct_calls_total") == 2
 
 
-async def test_router_from_another_authority_gets_no_tunnel(authority: Authority, tmp_path: Path) -> None:
-    other_authority = Authority(tmp_path)
+async def test_router_from_another_authority_gets_no_tunnel(authority: Pki, tmp_path: Path) -> None:
+    other_authority = Pki(tmp_path)
     async with (
         running(identity=other_authority, **SETTINGS) as harness,
-        scripted_worker("w0", Job.run, transport=authority("w0")) as worker,
+        scripted_worker("w0", Job.run, transport=authority(Role.WORKER)) as worker,
     ):
         await harness.catalog.put(worker.endpoint)
         await wait_for_failed_dials(harness)

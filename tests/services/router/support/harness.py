@@ -24,6 +24,7 @@ from libs.controller.protocol import (
 )
 from libs.controller.router.effects import TimerKind
 from libs.controller.wire.codec import AttachCodec
+from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.lifecycle import Service
 from libs.service.transport import Transport
@@ -133,7 +134,7 @@ async def ingress_to(
 ) -> AsyncIterator[Ingress]:
     async with AsyncExitStack() as stack:
         registry = await stack.enter_async_context(Registry())
-        channel = open_channel(address, transport or Transport())
+        channel = open_channel(address, transport or Transport(), Role.ROUTER)
         stack.push_async_callback(channel.close, None)
         tunnel = Tunnel(dial(channel, address, "segue.v1.Router"), registry, Side.DIALING, Handlers(), config)
         ingress = Ingress(tunnel, registry)
@@ -240,15 +241,15 @@ async def running(
         loop = asyncio.get_running_loop()
         stack.callback(loop.set_exception_handler, loop.get_exception_handler())
         loop.set_exception_handler(lambda _loop, context: loop_errors.append(context))
-        catalog = await stack.enter_async_context(fake_catalog(identity("catalog")))
+        catalog = await stack.enter_async_context(fake_catalog(identity(Role.CATALOG)))
         workers = []
         for number, script in enumerate(scripts):
             name = f"w{number}"
-            worker = await stack.enter_async_context(scripted_worker(name, script, identity(name)))
+            worker = await stack.enter_async_context(scripted_worker(name, script, identity(Role.WORKER)))
             worker.epoch = epoch
             catalog.endpoints[worker.name] = worker.endpoint
             workers.append(worker)
-        transport = identity("router")
+        transport = identity(Role.ROUTER)
         fields = {
             "listen": "127.0.0.1:0",
             "tls_cert_file": transport.cert_file,
@@ -268,9 +269,9 @@ async def running(
         router = Router(settings, service, TUNNEL_CONFIG)
         await router.start()
         try:
-            channel = open_channel(service.target, transport)
+            channel = open_channel(service.target, identity(Role.OPERATOR), Role.ROUTER)
             stack.push_async_callback(channel.close, None)
-            ingress = await stack.enter_async_context(ingress_to(service.target, transport=transport))
+            ingress = await stack.enter_async_context(ingress_to(service.target, transport=identity(Role.INGRESS)))
             stub: Any = router_pb2_grpc.RouterStub(channel)
             harness = Harness(router, service, catalog, workers, ingress, stub, service.target)
             await harness.wait_for_heartbeats(*workers)

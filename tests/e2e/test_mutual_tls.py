@@ -1,0 +1,321 @@
+"""A real cluster with mutual TLS: all normal work is allowed, and everything else is refused, logged and counted."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import descriptor_pool
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from minio import Minio
+
+from cli.certificates import Authority
+from cli.demo.admin_client import read_metric
+from cli.embedded.polling import poll
+from libs.continuation.tenancy import DEFAULT_TENANT
+from libs.contracts.segue.v1 import (
+    catalog_pb2,
+    catalog_pb2_grpc,
+    router_pb2,
+    router_pb2_grpc,
+    worker_pb2,
+    worker_pb2_grpc,
+)
+from libs.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, SERVER_ROLES, Role
+from libs.service.channel import open_channel
+from libs.service.transport import Transport
+from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, print_log, random_prompt, recorded_attempts, run_segue
+from tests.e2e.test_debug_commands import check_every_command
+from tests.support.certificates import Pki, transport_in
+from tests.support.deployment import Deployment
+from tests.support.router_client import Tenant, generate_request
+
+pytestmark = pytest.mark.slow
+
+DENIED, UNAVAILABLE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE
+DESCRIPTORS: Any = descriptor_pool.Default()
+
+
+@dataclass
+class Secured:
+    """The cluster, its certificates, and the log lines of the current test."""
+
+    deployment: Deployment
+    pki: Pki
+    log: list[str]
+
+    @property
+    def tenant(self) -> Tenant:
+        return Tenant(DEFAULT_TENANT, self.deployment.cluster.tenant_secret)
+
+    def target(self, server: Role, worker: str = "worker-0") -> str:
+        cluster = self.deployment.cluster
+        targets = {Role.ROUTER: cluster.router_target, Role.CATALOG: cluster.catalog_target}
+        return targets.get(server, cluster.workers[worker].target)
+
+    def channel(self, caller: Role | None, server: Role, worker: str = "worker-0") -> grpc.aio.Channel:
+        """Open a TLS channel with the caller's certificate, or with none."""
+        if caller is not None:
+            return open_channel(self.target(server, worker), self.pki(caller), server)
+        credentials = grpc.ssl_channel_credentials(self.pki.authority.certificate)
+        options = [("grpc.ssl_target_name_override", server.server_name)]
+        return grpc.aio.secure_channel(self.target(server, worker), credentials, options)
+
+    async def metric(self, service: Role, name: str, worker: str = "worker-0") -> float:
+        cluster = self.deployment.cluster
+        url = cluster.metrics_urls.get(service, cluster.workers[worker].metrics_url)
+        return await read_metric(self.deployment.http, url, f"segue_{service}_{name}")
+
+    async def wait_for_log(self, text: str, times: int = 1) -> None:
+        async for _ in poll(f"{text!r} is logged", timeout_s=30):
+            if sum(text in line for line in self.log) >= times:
+                return
+
+    async def store_prompt(self, seed: int) -> tuple[list[int], str, list[catalog_pb2.ChunkEntry]]:
+        """Checkpoint a prompt of two chunks. Return its tokens, the worker whose SSD has it, and its chunks."""
+        admin, prompt = self.deployment.admin, random_prompt(515, seed)
+        home = (await self.deployment.api.complete(prompt, 2)).served.worker
+        endpoint = await self.endpoint(home)
+        await admin.wait_until_durable(prompt, endpoint.volume_id)
+        lookup = catalog_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=self.tenant.salt, tokens=prompt)
+        return prompt, home, list((await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
+
+    async def endpoint(self, worker: str) -> catalog_pb2.Endpoint:
+        async with self.channel(Role.VIEWER, Role.WORKER, worker) as channel:
+            stub = worker_pb2_grpc.WorkerStub(channel)
+            return (await stub.Describe(worker_pb2.DescribeRequest(), timeout=TIMEOUT_S, wait_for_ready=True)).endpoint
+
+
+@pytest.fixture(scope="module")
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Secured]:
+    pki, log = Pki(tmp_path_factory.mktemp("pki")), list[str]()
+
+    def sink(process: str, line: str) -> None:
+        print_log(process, line)
+        log.append(line)
+
+    async with deploy_tiny(sink, tls_dir=pki.folder) as deployment:
+        yield Secured(deployment, pki, log)
+    assert not refusals(log), "a call at shutdown was refused"
+
+
+@pytest.fixture
+def secured(shared: Secured) -> Iterator[Secured]:
+    """The cluster. A test that provokes refusals must clear the log, because any other refusal fails it."""
+    yield shared
+    unexpected = refusals(shared.log)
+    shared.log.clear()
+    assert not unexpected
+
+
+def refusals(log: list[str]) -> list[str]:
+    return [line for line in log if "call denied" in line]
+
+
+async def status(channel: grpc.aio.Channel, path: str, request: bytes = b"") -> grpc.StatusCode:
+    """Send one message to an RPC of any kind. A first response counts as OK."""
+    call: Any = channel.unary_stream(path)(request, timeout=TIMEOUT_S)
+    try:
+        await call.read()
+    except grpc.aio.AioRpcError as error:
+        return error.code()
+    finally:
+        call.cancel()
+    return grpc.StatusCode.OK
+
+
+async def served_methods(secured: Secured, server: Role) -> list[str]:
+    async with secured.channel(Role.VIEWER, server) as channel:
+        stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
+        call = stub.ServerReflectionInfo(iter([reflection_pb2.ServerReflectionRequest(list_services="")]))
+        (response,) = [response async for response in call]
+    names = [service.name for service in response.list_services_response.service]
+    return [f"/{name}/{method.name}" for name in names for method in DESCRIPTORS.FindServiceByName(name).methods]
+
+
+async def chat_and_store_a_response(deployment: Deployment) -> None:
+    await deployment.api.chat([{"role": "user", "content": "Hello"}], 4)
+    url, body = f"{deployment.cluster.base_url}/responses", {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
+    created = (await deployment.http.post(url, json=body)).raise_for_status().json()
+    assert (await deployment.http.get(f"{url}/{created['id']}")).json()["output"] == created["output"]
+    (await deployment.http.delete(f"{url}/{created['id']}")).raise_for_status()
+
+
+async def restore_from_a_peer(secured: Secured, seed: int) -> None:
+    """Run a stored prompt on the other worker, after deleting it from the bucket."""
+    cluster = secured.deployment.cluster
+    prompt, home, chain = await secured.store_prompt(seed)
+    server = cluster.s3_server
+    s3 = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
+    keys = [str(stored.object_name) for stored in s3.list_objects(server.bucket, recursive=True)]
+    for key in keys:
+        if any(entry.chunk.hash in key for entry in chain):
+            s3.remove_object(server.bucket, key)
+    (other,) = set(cluster.workers) - {home}
+    request = generate_request("tiny", secured.tenant, prompt, deadline_ms=120_000).request
+    async with secured.channel(Role.OPERATOR, Role.WORKER, other) as channel:
+        generate = worker_pb2.WorkerGenerateRequest(request=request, chain=chain)
+        events = [event async for event in worker_pb2_grpc.WorkerStub(channel).Generate(generate, timeout=TIMEOUT_S)]
+    (share,) = events[-1].result.usage.restored_by_tier
+    assert "PEER" in str(share) and share.tokens == 512
+
+
+async def test_documented_commands_work_with_an_operator_certificate(secured: Secured) -> None:
+    await check_every_command(secured.deployment)
+
+
+async def test_segue_commands_work_with_a_certificate(secured: Secured) -> None:
+    _, _, chain = await secured.store_prompt(seed=1)
+    chunk = chain[0].chunk
+    for command in (
+        "cache ls",
+        f"cache show {chunk.hash}",
+        f"cache pin {chunk.hash}",
+        f"cache unpin {chunk.hash}",
+        "cache verify --facts-only --repair",
+        "cache gc",
+        "cache rebuild",
+        f"cache purge {chunk.owner} --yes",
+        "decisions replay --all",
+    ):
+        result = await run_segue(secured.deployment, *command.split())
+        assert result.code == 0, result.output
+    for command in ("top --json", "decisions list --json"):
+        result = await run_segue(secured.deployment, *command.split(), role=Role.VIEWER)
+        assert result.code == 0 and json.loads(result.stdout), result.output
+
+
+async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secured) -> None:
+    deployment, cluster, pki = secured.deployment, secured.deployment.cluster, secured.pki
+    await chat_and_store_a_response(deployment)
+    await restore_from_a_peer(secured, seed=2)
+
+    old, new = pki.authority, Authority.create()
+    both = old.certificate + new.certificate
+    processes = [(Role(name), "worker-0") for name in cluster.metrics_urls]
+    processes += [(Role.WORKER, name) for name in cluster.workers]
+    losses = await secured.metric(Role.INGRESS, "router_tunnels_losses_total")
+    for step, (authority, bundle) in enumerate(((old, both), (new, both), (new, new.certificate)), 1):
+        for role in Role:
+            replace(authority.issue_role(role), ca=bundle).write(pki.folder / role)
+        async for _ in poll("every service has reloaded"):
+            if min([await secured.metric(role, "tls_reloads_total", name) for role, name in processes]) >= step:
+                break
+        await chat_and_store_a_response(deployment)
+    pki.authority = new
+    assert await secured.metric(Role.INGRESS, "router_tunnels_losses_total") == losses
+    assert not [line for line in secured.log if "worker disconnected" in line]
+
+    # The new catalog process has never trusted the old CA, and its clients keep the channels that they started with.
+    cluster.catalog.kill()
+    await cluster.catalog.wait_restarted(1)
+    await deployment.admin.catalog.ListModels(catalog_pb2.ListModelsRequest(), timeout=TIMEOUT_S, wait_for_ready=True)
+    body = {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
+    async for _ in poll("the ingress stores responses again"):
+        created = (await deployment.http.post(f"{cluster.base_url}/responses", json=body)).json()
+        if (await deployment.http.get(f"{cluster.base_url}/responses/{created.get('id')}")).is_success:
+            break
+    await restore_from_a_peer(secured, seed=3)
+    await recorded_attempts(deployment, (await deployment.api.complete([2, 7], 1)).served.request_id)
+
+
+async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
+    deployment = secured.deployment
+    first = await deployment.api.complete(random_prompt(600, seed=4), 2)
+    await deployment.admin.wait_until_resident(first.processed)
+    second = await next_turn(deployment, first, seed=5)
+    await recorded_attempts(deployment, second.served.request_id)
+    public = set((await secured.endpoint("worker-0")).models)
+
+    async def digests_seen_by(role: Role) -> set[str]:
+        async with (
+            secured.channel(role, Role.CATALOG) as catalog,
+            secured.channel(role, Role.ROUTER) as router,
+            secured.channel(role, Role.WORKER, first.served.worker) as worker,
+        ):
+            responses = (
+                await catalog_pb2_grpc.CatalogStub(catalog).ListDecisions(catalog_pb2.ListDecisionsRequest()),
+                await router_pb2_grpc.RouterStub(router).ListWorkers(router_pb2.ListWorkersRequest()),
+                (await worker_pb2_grpc.WorkerStub(worker).Describe(worker_pb2.DescribeRequest())).observation,
+            )
+        return set(re.findall("[0-9a-f]{64}", str(responses)))
+
+    assert await digests_seen_by(Role.VIEWER) == public
+    assert await digests_seen_by(Role.OPERATOR) > public
+
+
+def test_no_response_type_of_a_viewer_can_hold_tokens_salts_or_bytes() -> None:
+    def visible_fields(message: Any) -> Iterator[Any]:
+        for field in message.fields:
+            if field.full_name not in HIDDEN_FROM_VIEWERS:
+                yield from visible_fields(field.message_type) if field.message_type else [field]
+
+    assert all(DESCRIPTORS.FindFieldByName(name) for name in HIDDEN_FROM_VIEWERS)
+    for path, roles in ALLOWED_ROLES.items():
+        if Role.VIEWER in roles and path.startswith("/segue."):
+            for field in visible_fields(DESCRIPTORS.FindMethodByName(path[1:].replace("/", ".")).output_type):
+                assert field.type != field.TYPE_BYTES, field.full_name
+                assert not (field.is_repeated and "token" in field.name), field.full_name
+                assert not re.search("salt|tenant|sha256|parent", field.name), field.full_name
+
+
+async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured) -> None:
+    _, home, chain = await secured.store_prompt(seed=6)
+    chunk, endpoint = chain[0].chunk, await secured.endpoint(home)
+    fetch = worker_pb2.FetchChunkRequest(
+        epoch=endpoint.epoch,
+        fingerprint=endpoint.models[0],
+        owner=chunk.owner,
+        hash=chunk.hash,
+        group=chunk.receipts[0].group,
+        content_id=chunk.receipts[0].content_id,
+    )
+    rogue = catalog_pb2.Endpoint(worker="rogue", address="127.0.0.1:1", models=endpoint.models)
+    attacks = (
+        (Role.CATALOG, "segue.v1.Catalog/ListChunks", catalog_pb2.ListChunksRequest()),
+        (Role.WORKER, "segue.v1.Worker/FetchChunk", fetch),
+        (Role.CATALOG, "segue.v1.Catalog/Register", catalog_pb2.RegisterRequest(endpoint=rogue, names=["tiny"])),
+        (Role.CATALOG, "segue.v1.Catalog/Purge", catalog_pb2.PurgeRequest(owner=chunk.owner)),
+    )
+    for server, method, request in attacks:
+        for caller in (Role.VIEWER, Role.INGRESS, Role.ROUTER, None):
+            async with secured.channel(caller, server, home) as channel:
+                code = await status(channel, f"/{method}", request.SerializeToString())
+            assert code is (DENIED if caller else UNAVAILABLE)
+            expected = f"call denied method={method} role={caller}" if caller else "PEER_DID_NOT_RETURN_A_CERTIFICATE"
+            await secured.wait_for_log(expected)
+            secured.log.clear()
+    async with secured.channel(Role.WORKER, Role.WORKER, home) as peer:
+        assert await status(peer, "/segue.v1.Worker/FetchChunk", fetch.SerializeToString()) is grpc.StatusCode.OK
+
+
+async def test_every_rpc_with_every_role_and_without_a_certificate(secured: Secured, tmp_path: Path) -> None:
+    unknown = transport_in(tmp_path, secured.pki.authority.issue("admin"))
+    # The worker comes last, because the operator's call drains it.
+    methods = {server: await served_methods(secured, server) for server in sorted(SERVER_ROLES)}
+    assert {path for paths in methods.values() for path in paths} == set(ALLOWED_ROLES)
+    for server, paths in methods.items():
+        for anonymous in (secured.channel(None, server), open_channel(secured.target(server), Transport())):
+            async with anonymous:
+                assert {await status(anonymous, path) for path in paths} == {UNAVAILABLE}
+        before, denied = await secured.metric(server, "rpc_denied_total"), 0
+        for caller, transport in (("unknown", unknown), *((role, secured.pki(role)) for role in Role)):
+            async with open_channel(secured.target(server), transport, server) as channel:
+                await channel.channel_ready()
+                for path in paths:
+                    code = await status(channel, path)
+                    assert (code is DENIED) == (caller not in ALLOWED_ROLES[path]), (caller, path, code)
+                    denied += code is DENIED
+        assert await secured.metric(server, "rpc_denied_total") == before + denied
+        await secured.wait_for_log("call denied", times=denied)
+        secured.log.clear()
+
+    epoch = (await secured.endpoint("worker-0")).epoch
+    secured.deployment.cluster.workers["worker-0"].child.kill()
+    await secured.deployment.admin.wait_for_worker("worker-0", newer_than=epoch)

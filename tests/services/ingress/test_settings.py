@@ -1,0 +1,34 @@
+"""Beyond loopback, the ingress needs both TLS and API keys, unless it is told otherwise."""
+
+from __future__ import annotations
+
+import pytest
+
+from libs.service.settings import SettingsError, load
+from services.ingress.settings import IngressSettings
+
+TLS = "--tls-cert-file=a --tls-key-file=b --tls-ca-file=c"
+
+
+def load_with(flags: str) -> IngressSettings:
+    argv = f"--routers=r:1 --catalog=c:1 --models=m=. {flags}".split()
+    return load(IngressSettings, argv, {"SEGUE_INGRESS_TENANT_SECRET": "5e" * 32})
+
+
+@pytest.mark.parametrize(("flags", "missing"), [("--keys-file=k", "TLS"), (TLS, "API keys")])
+def test_unprotected_port_is_refused(flags: str, missing: str) -> None:
+    with pytest.raises(SettingsError, match=f"without {missing}.*--insecure"):
+        load_with(f"--listen=0.0.0.0:1 {flags}")
+
+
+@pytest.mark.parametrize(
+    ("listen", "flags"),
+    [
+        ("0.0.0.0:1", f"--keys-file=k {TLS}"),
+        ("0.0.0.0:1", "--insecure"),
+        ("[::1]:1", ""),
+        ("localhost:1", "--metrics-listen=0.0.0.0:2"),
+    ],
+)
+def test_protected_or_deliberately_open_port_is_accepted(listen: str, flags: str) -> None:
+    assert load_with(f"--listen={listen} {flags}").listen == listen
