@@ -19,6 +19,7 @@ from libs.controller.routing.pick import rank
 from libs.controller.routing.plan import TieBreak
 from libs.controller.routing.score import predict_ttft_ms
 from libs.controller.wire.convert import from_proto
+from libs.service.access import WITHHELD
 
 
 class NotReplayableError(ValueError):
@@ -61,12 +62,14 @@ def replay(record: pb.DecisionRecord) -> ReplayResult:
     """Score and rank a record's candidates again.
 
     Raises:
-        NotReplayableError: If the record has no candidates, attempts or full-precision terms.
+        NotReplayableError: If the record has no candidates, attempts, full-precision terms or tie-break key.
     """
     if not record.ranked or not record.attempts:
         raise NotReplayableError("the record has no candidates or no attempts")
     if len(record.terms) != len(record.ranked):
         raise NotReplayableError("the score terms were not recorded in full precision")
+    if record.drawn_by == WITHHELD:
+        raise NotReplayableError("the tie-break key is withheld from viewers; use an operator certificate")
     candidates = [_rescore(message, terms) for message, terms in zip(record.ranked, record.terms, strict=True)]
     tiebreak = TieBreak(
         key=record.drawn_by, offset=record.seat, window_ms=record.band_ms, min_cached_tokens=record.draw_tokens

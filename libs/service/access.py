@@ -101,4 +101,6 @@ HIDDEN_FROM_VIEWERS = frozenset(
         "segue.v1.DecisionAttempt.detail",
     }
 )
-"""Fields that are cleared in every response to a viewer."""
+"""Fields that no viewer receives. A string that is set becomes `WITHHELD`, and other fields are cleared."""
+
+WITHHELD = "[withheld]"

@@ -13,7 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 from libs.counters import counter
-from libs.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, Role
+from libs.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, WITHHELD, Role
 from libs.service.errors import ServiceError
 from libs.service.interceptors import Behavior, wrap_handler
 from libs.service.logs import get_logger
@@ -87,6 +87,8 @@ def _clear_hidden_fields(message: Message) -> None:
     for field, value in message.ListFields():
         if field.full_name in HIDDEN_FROM_VIEWERS:
             message.ClearField(field.name)
+            if isinstance(value, str):
+                setattr(message, field.name, WITHHELD)
         elif isinstance(value, Message):
             _clear_hidden_fields(value)
         elif field.message_type is not None:
