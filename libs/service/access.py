@@ -34,6 +34,7 @@ _READERS = {Role.OPERATOR, Role.VIEWER}
 
 ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/grpc.health.v1.Health/Check": set(Role),  # A probe may use the pod's own certificate.
+    "/grpc.health.v1.Health/List": _READERS,
     "/grpc.health.v1.Health/Watch": _READERS,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _READERS,
     # Router

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from google.protobuf import descriptor_pool
+from grpc_health.v1 import health_pb2  # noqa: F401 - adds its descriptors to the pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from minio import Minio
 
