@@ -50,6 +50,10 @@ class _Health(health.aio.HealthServicer):  # type: ignore[misc, name-defined, un
             watching.cancel()
             stopping.cancel()
 
+    async def List(self, request: Any, context: Any) -> None:  # noqa: N802
+        # The inherited stub raises an exception, which would be logged as an internal error.
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Health/List is not supported: call Health/Check")
+
     def end_watches(self) -> None:
         self._stopping.set()
 

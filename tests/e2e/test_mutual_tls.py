@@ -315,6 +315,7 @@ async def test_every_rpc_with_every_role_and_without_a_certificate(secured: Secu
                     denied += code is DENIED
         assert await secured.metric(server, "rpc_denied_total") == before + denied
         await secured.wait_for_log("call denied", times=denied)
+        assert not [line for line in secured.log if "handler failed" in line]
         secured.log.clear()
 
     epoch = (await secured.endpoint("worker-0")).epoch
