@@ -27,11 +27,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import resource
 import signal
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, NoReturn, TypeVar
 
 from libs.service import logs, telemetry
@@ -287,6 +288,7 @@ async def serve(settings: S, build: Build[S]) -> int:
 def run(settings: S, build: Build[S]) -> int:
     """Configure logging and run a service on a new event loop. Return the exit status."""
     logs.configure(settings.service, settings.log_level, settings.log_format)
+    _raise_open_file_limit()
     with asyncio.Runner(loop_factory=_loop_factory(settings.uvloop)) as runner:
         return runner.run(serve(settings, build))
 
@@ -299,6 +301,13 @@ def main(settings_type: type[S], build: Build[S], argv: list[str] | None = None)
         sys.stderr.write(f"{error}\n")
         sys.exit(EXIT_SETTINGS)
     sys.exit(run(settings, build))
+
+
+def _raise_open_file_limit() -> None:
+    """Each connection takes a file descriptor, and the usual soft limit of 1,024 is less than one GPU's batch needs."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def _freeze_heap() -> None:

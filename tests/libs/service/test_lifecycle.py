@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import resource
 import signal
 import socket
 import sys
@@ -85,6 +86,17 @@ async def wait_until_ready(service: SampleProcess) -> tuple[int, int]:
             if reply.status == SERVING:
                 break
     return port, metrics
+
+
+async def test_the_open_file_limit_is_raised() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard - 1, hard))
+    try:
+        async with sample() as service:
+            await wait_until_ready(service)
+            assert resource.prlimit(service.process.pid, resource.RLIMIT_NOFILE) == (hard, hard)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 async def test_startup_objects_are_excluded_from_garbage_collection() -> None:
