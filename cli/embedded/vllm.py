@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from pathlib import Path
 
 from services.worker.engines.vllm.host.protocol import VLLM_VERSION
 
@@ -15,7 +16,7 @@ def interpreter_problem(python: str) -> str | None:
     try:
         result = subprocess.run([python, "-c", _PRINT_VERSION], capture_output=True, text=True, timeout=_TIMEOUT_S)
     except OSError as error:
-        problem = f"cannot be run ({error.strerror})"
+        problem = "is a folder, so add /bin/python" if Path(python).is_dir() else f"cannot be run ({error.strerror})"
     except subprocess.TimeoutExpired:
         problem = f"did not answer within {_TIMEOUT_S:g} s"
     else:

@@ -77,6 +77,7 @@ def test_make_stops_before_installing_if_there_is_no_gpu(goal: str, advice: str)
     [
         ("--engine vllm --vllm-python ./missing", "./missing cannot be run"),
         ("--engine vllm --vllm-python false", "false has no vLLM"),
+        ("--engine vllm --vllm-python /usr", "/usr is a folder"),
         ("--engine vllm --vllm-python ./old", "./old has vLLM 0.1.0"),
         ("--engine vllm --vllm-args '", "No closing quotation"),
         ("--engine vllm --echo", "--echo runs no model"),
