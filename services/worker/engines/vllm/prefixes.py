@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from array import array
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from libs.continuation.chain import CHUNK_TOKENS, node_hash
 from libs.continuation.tenancy import owner
@@ -24,6 +25,8 @@ from services.worker.engines.vllm.host.protocol import PageKeys
 from services.worker.engines.vllm.job import Job
 
 _MAX_ADVERTISED_CHUNKS = 12_288  # Together with the pages, a snapshot must fit a 4 MiB frame.
+# Prompts usually diverge this close to their start or end. Between those, only whole chunks are hashed and advertised.
+_PROMPT_EDGE_TOKENS = 1_024
 _MAX_EVICTED_RANGES = 4_096
 _ROUTE = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
 
@@ -33,8 +36,8 @@ class _Page:
     """One page of tokens, and the chunk or tail that ends with it.
 
     Attributes:
-        hash: The hash of that chunk or tail.
         previous_chunk: The hash of the preceding full chunk, or the root hash.
+        hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
         announced: Whether the chunk or tail was offered for checkpointing, or came from storage.
         pending: Its checkpoint, until that is settled.
         may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
@@ -44,8 +47,8 @@ class _Page:
     parent: _Page | None
     tokens: array[int]
     end: int
-    hash: str
     previous_chunk: str
+    hash: str = ""
     children: dict[bytes, _Page] = field(default_factory=dict)
     announced: bool = False
     pending: CheckpointRange | None = None
@@ -62,13 +65,17 @@ class _Page:
             pages.append(parent)
         return pages[::-1]
 
-    def subtree(self, max_end: float = float("inf")) -> Iterator[_Page]:
+    def chunk_tokens(self) -> tuple[int, ...]:
+        return tuple(chain.from_iterable(page.tokens for page in self.chunk_pages()))
+
+    def subtree(self, within: Container[bytes], max_end: float = float("inf")) -> Iterator[_Page]:
+        """Yield this page and its descendants up to `max_end`, following only the keys that are `within` a set."""
         stack = [self]
         while stack:
             page = stack.pop()
             yield page
             if page.end < max_end:
-                stack += page.children.values()
+                stack += (child for key, child in page.children.items() if key in within)
 
 
 class PrefixIndex:
@@ -132,9 +139,10 @@ class PrefixIndex:
         for name, keys in cached.items():
             self._cached[name].update(keys)
         for name, keys in evicted.items():
-            for key in keys:
-                if key in self._cached[name]:
-                    self._evict(name, key)
+            gone = [key for key in keys if key in self._cached[name]]
+            self._cached[name].difference_update(gone)
+            for key in gone:
+                self._evict(name, key)
         return set.intersection(*new) if new else set()
 
     def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
@@ -145,10 +153,11 @@ class PrefixIndex:
         while first and job.keys[first - 1] not in self._by_key:
             first -= 1
         ranges = []
+        middle = range(_PROMPT_EDGE_TOKENS, job.request.output_start - _PROMPT_EDGE_TOKENS)
         for index, is_usable in self._scan(job.keys, first, stop):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
             page.may_backfill, job.indexed_pages = True, index + 1
-            if is_usable:
+            if is_usable and (page.ends_chunk or page.end not in middle):
                 self._advertise(page)
             if restored:
                 page.announced |= page.ends_chunk or page.end == job.computed
@@ -162,15 +171,20 @@ class PrefixIndex:
         if index:
             parent = self._by_key[job.keys[index - 1]]
             previous_chunk = parent.hash if parent.ends_chunk else parent.previous_chunk
-        digest = node_hash(previous_chunk, job.tokens[start - start % CHUNK_TOKENS : end])
-        page = _Page(job.keys[index], parent, array("I", job.tokens[start:end]), end, digest, previous_chunk)
-        self._by_key[page.key] = self._by_hash[digest] = page
+        page = _Page(job.keys[index], parent, array("I", job.tokens[start:end]), end, previous_chunk)
+        self._by_key[page.key] = page
         if parent:
             parent.children[page.key] = page
+        if page.ends_chunk:
+            self._ensure_hash(page)
         return page
 
+    def _ensure_hash(self, page: _Page) -> None:
+        if not page.hash:
+            page.hash = node_hash(page.previous_chunk, page.chunk_tokens())
+            self._by_hash[page.hash] = page
+
     def _evict(self, group: str, key: bytes) -> None:
-        self._cached[group].remove(key)
         self.evicted_pages += 1
         page, window = self._by_key.get(key), self._windows[group]
         if page is None:
@@ -178,7 +192,8 @@ class PrefixIndex:
         if not window:
             self._remove(page)
             return
-        for dependent in page.subtree(page.end + (window - 1) * self._page_size):
+        # The next missing page has a window of its own to withdraw, which reaches further.
+        for dependent in page.subtree(self._cached[group], page.end + (window - 1) * self._page_size):
             self._withdraw(dependent)
         while page and not page.children and not any(page.key in keys for keys in self._cached.values()):
             self._remove(page)
@@ -187,14 +202,16 @@ class PrefixIndex:
     def _remove(self, top: _Page) -> None:
         if top.parent:
             del top.parent.children[top.key]
-        for page in list(top.subtree()):
-            del self._by_key[page.key], self._by_hash[page.hash]
+        for page in list(top.subtree(self._by_key)):
+            del self._by_key[page.key]
+            self._by_hash.pop(page.hash, None)
             page.children.clear()
             self._withdraw(page)
             if page.pending:
                 self._evicted_ranges.append(page.pending)
 
     def _advertise(self, page: _Page) -> None:
+        self._ensure_hash(page)
         advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
         advertised[page.hash] = None
         advertised.move_to_end(page.hash)
@@ -243,7 +260,8 @@ class PrefixIndex:
         return ranges[::-1]
 
     def _announce(self, page: _Page, route: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
-        tokens = tuple(token for part in page.chunk_pages() for token in part.tokens)
+        self._ensure_hash(page)
+        tokens = page.chunk_tokens()
         page.announced = True
         page.pending = CheckpointRange(
             route=route,

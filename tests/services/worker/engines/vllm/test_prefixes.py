@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,9 +34,10 @@ def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng
         return {prefix.hash for prefix in index.changes_since(None).added}
 
     def evict(count: int) -> None:
-        for name, key in rng.sample(sorted(cached), count):
-            cached.remove((name, key))
-            index.apply({}, {name: [key]})
+        pages = rng.sample(sorted(cached), count)
+        cached.difference_update(pages)
+        for report in rng.choice([[pages], [[page] for page in pages]]):
+            index.apply({}, {name: [key for group, key in report if group == name] for name in names})
 
     for _ in range(10):
         job = computed_job([0] * rng.randint(PAGE, 400) + [rng.randrange(3)] * rng.randrange(300))
@@ -64,3 +67,34 @@ def test_a_snapshot_has_a_bounded_size(monkeypatch) -> None:
     index.apply({info.layout.groups[0].name: job.keys}, {})
     index.extend(job)
     assert sorted(prefix.end for prefix in index.changes_since(None).added) == [768, 928, 960, 992, 1_024]
+
+
+def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefixes.PrefixIndex, list[str]]:
+    info = make_info(make_ready(windows))
+    index, names = prefixes.PrefixIndex(info), [group.name for group in info.layout.groups]
+    index.apply(dict.fromkeys(names, job.keys), {})
+    index.extend(job)
+    return index, names
+
+
+def test_the_middle_of_a_long_prompt_is_advertised_only_in_chunks() -> None:
+    index, _ = indexed(computed_job([0] * 16_384))
+    ends = {prefix.end for prefix in index.changes_since(None).added}
+    assert ends == {*range(PAGE, 1_024, PAGE), *range(1_024, 15_360, 256), *range(15_360, 16_385, PAGE)}
+
+
+def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:
+    job = computed_job(list(range(4_096)))
+    job.computed = 2_048 + 2 * PAGE
+    index, _ = indexed(job)
+    (tail,) = index.announce_tail(job)
+    assert tail.hash == plan(ROOT, job.tokens[: job.computed]).nodes[-1].hash
+    assert index.keys_of(tail) == job.keys_between(2_048, job.computed)
+
+
+def test_evicting_a_run_of_window_pages_visits_each_dependent_page_once() -> None:
+    job = computed_job([0] * 16_384)
+    index, (name,) = indexed(job, (4_096,))
+    with patch.object(index, "_withdraw") as withdraw:
+        index.apply({}, {name: job.keys[:100]})
+    assert withdraw.call_count == 100 + 4_096 // PAGE - 1
