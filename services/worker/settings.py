@@ -69,7 +69,7 @@ class WorkerSettings(ServiceSettings):
     lanes: Annotated[int, BATCHING] = Field(
         8,
         ge=1,
-        le=256,
+        le=1_024,
         description="Maximum sequences in a batch (vLLM's max_num_seqs); 1 runs requests one after another",
     )
     max_num_batched_tokens: Annotated[int, BATCHING] = Field(
@@ -204,7 +204,7 @@ class WorkerSettings(ServiceSettings):
 
     @model_validator(mode="after")
     def _check_batch_size(self) -> Self:
-        if self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
+        if self.engine != "vllm" and self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
             raise ValueError(
                 f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes; "
                 "set it higher than lanes"

@@ -44,6 +44,10 @@ _OPTIONAL = (
     "quant_config.json",
     "quantization_config.json",
     "quantize_config.json",
+    # vLLM may read these for a model that has a vision encoder, even to serve only text.
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
     _WEIGHTS_INDEX,
 )
 _LOOKUP_TIMEOUT_S = 30.0

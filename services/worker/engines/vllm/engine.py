@@ -26,6 +26,7 @@ from libs.controller.protocol import (
     GenerationRequest,
     PrefillCost,
     Resident,
+    Sampling,
     Tier,
     TierCost,
 )
@@ -129,7 +130,10 @@ class VllmEngine(Engine):
         with suppress(AdmissionError):  # A small cache gets a smaller batch.
             for index in range(size):
                 assignment, salt = AssignmentId(f"warm-up {index}", 1), secrets.token_hex(32)
-                request = GenerationRequest("warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt)
+                sampling = Sampling(temperature=0.7 if index == 1 else 0.0)  # vLLM warms up only unseeded sampling.
+                request = GenerationRequest(
+                    "warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, sampling=sampling, tenant_salt=salt
+                )
                 self.reserve(assignment, request)
                 self.submit(assignment)
         while self._assignments:

@@ -11,6 +11,7 @@ REQUIRED: Mapping[str, Any] = {
     "enable_prefix_caching": True,
     "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
     "scheduling_policy": "priority",  # Resumed requests go first.
+    "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
 }
 
 # Arguments that must keep vLLM's default, by reason.

@@ -24,15 +24,9 @@ _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host acce
 
 
 class SegueConnector(internals.PassiveConnector):
-    """Serves copies in a rank. In the scheduler, it makes a request wait where vLLM would preempt one."""
+    """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 
-    # The host sets these two on the scheduler's instance.
-    may_start: Callable[[Any], bool]
-    has_pending_block_frees: Callable[[], bool]
-
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """Add nothing to the prefix cache's match. None asks vLLM to try the request again in the next step."""
-        return (0 if self.may_start(request) else None), False
+    has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         connection = socket.socket(socket.AF_UNIX)

@@ -6,6 +6,7 @@ import argparse
 import bisect
 import math
 import multiprocessing.connection
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -15,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from pydantic import ValidationError
 from vllm import envs
 from vllm.config import KVTransferConfig as KVTransferConfig
 from vllm.distributed import get_tensor_model_parallel_rank
@@ -70,9 +72,20 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         # vLLM would choose bfloat16, which most CPUs only emulate, and fill most of the RAM with KV cache.
         arguments = {"dtype": "float32", "kv_cache_memory_bytes": 1 << 30, **arguments}
     engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
-    config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+    try:
+        return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+    except ValidationError as error:
+        problems = ((*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")) for found in error.errors())
+        raise StartError("; ".join(map(": ".join, problems))) from None
+
+
+def prepare_process(config: Any) -> None:
+    """Set up this process as `vllm serve` sets up that of its engine core."""
     configure_logging_if_needed(config.logging_config)
-    return config
+    maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
+    if config.device_config.device_type != "cpu":
+        # Only without this variable does vLLM drop to one thread after loading. More would spin and delay the steps.
+        os.environ.pop("OMP_NUM_THREADS", None)
 
 
 # --- The engine core, its scheduler and its block pool ---
@@ -85,6 +98,9 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         pass
 
     start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = update_state_after_alloc = _ignore
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
+        return 0, False
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         return KVConnectorMetadata()
@@ -123,7 +139,6 @@ class Core:
 
     def __init__(self, config: Any) -> None:
         self.config = config
-        maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
         self.engine = EngineCore(config, Executor.get_class(config), log_stats=False)
         if not config.cache_config.enable_prefix_caching:
             raise StartError("vLLM cannot cache prefixes of this model, which Segue depends on: choose another model")
@@ -134,6 +149,11 @@ class Core:
         self.rank_count: int = config.parallel_config.world_size
         self.pool = VllmBlockPool(self._scheduler)
         self.preemptions = 0
+        # The blocks that each running request may still take. Cleared whenever the scheduler changes those requests.
+        self._owed: list[int] = []
+        # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
+        is_ready = self._scheduler._handle_blocked_waiting_request
+        self._scheduler._handle_blocked_waiting_request = lambda request: is_ready(request) and self._fits(request)
         for manager in self._managers:
             if (extra := MIN_WINDOW_TOKENS - getattr(manager, "sliding_window", MIN_WINDOW_TOKENS)) > 0:
                 manager.extra_retained_tokens += extra
@@ -170,6 +190,7 @@ class Core:
 
         def observed_schedule(*args: Any) -> Any:
             with lock:
+                self._owed.clear()
                 step = schedule(*args)
                 on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
                 return step
@@ -181,6 +202,7 @@ class Core:
 
         def observed_update(*args: Any) -> Any:
             with lock:
+                self._owed.clear()
                 by_client = update(*args)
                 outputs = (output for batch in by_client.values() for output in batch.outputs)
                 on_done([StepOutput(int(raw.request_id), has_tokens(raw), raw.finished, raw) for raw in outputs])
@@ -195,6 +217,7 @@ class Core:
 
     def abort(self, job: int) -> bool:
         """Abort a job, and return False if it is unknown or already finished."""
+        self._owed.clear()
         return bool(self._scheduler.finish_requests(str(job), RequestStatus.FINISHED_ABORTED))
 
     def has_work(self) -> bool:
@@ -220,13 +243,12 @@ class Core:
 
     def spare_blocks(self) -> int:
         """Return the free blocks that the running requests will not need, however long their answers get."""
-        return self.pool.free_blocks - sum(
-            self._blocks_to_finish(request, manager, manager.req_to_blocks[request.request_id])
-            for request in self._scheduler.running
-            for manager in self._managers
-        )
+        for request in self._scheduler.running[len(self._owed) :]:  # Hundreds can start in one step.
+            tables = ((manager, manager.req_to_blocks[request.request_id]) for manager in self._managers)
+            self._owed.append(sum(self._blocks_to_finish(request, manager, table) for manager, table in tables))
+        return self.pool.free_blocks - sum(self._owed)
 
-    def can_finish(self, request: Any) -> bool:
+    def _fits(self, request: Any) -> bool:
         """Return whether a waiting request could start now and never cause a preemption.
 
         The worker's ledger normally ensures this, but it counts equal pages once, and vLLM may hold them twice.

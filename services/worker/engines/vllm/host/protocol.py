@@ -243,7 +243,7 @@ class Prefilled:
     rows: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # With slots, pickling would run Python code for every token.
 class Output:
     """One step's tokens, including a stop token. The KV cache of all tokens before the last one is now written."""
 

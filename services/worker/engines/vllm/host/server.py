@@ -57,6 +57,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
     check_arguments(given, required)
     config = internals.create_config(given | required)
     check_model(internals.model_facts(config))
+    internals.prepare_process(config)
     _start_thread(internals.watch_ranks)
     core = internals.Core(config)
     if protocol.SLOT_TOKENS % core.page_size:
@@ -89,7 +90,6 @@ class Server:
         self._prefilled_rows = 0
         core.observe_steps(self._lock, self._on_scheduled, self._on_preempted, self._on_step_done)
         core.pool.observe_evictions(self._pages.on_evicting)
-        core.connector.may_start = core.can_finish
         core.connector.has_pending_block_frees = self._pages.is_copying
         worker.send(core.describe(model))
 

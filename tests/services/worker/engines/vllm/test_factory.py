@@ -77,3 +77,7 @@ def test_the_host_finds_the_programs_of_vllms_environment() -> None:
 def test_a_build_for_another_device_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="runs on cpu"):
         _describe(WorkerSettings(device="cuda:1"), tmp_path, Mock(**{"model.variant.device": "cpu"}))
+
+
+def test_vllm_may_have_as_many_lanes_as_it_would_choose_on_a_large_gpu() -> None:
+    assert vllm_arguments(WorkerSettings(engine="vllm", lanes=1_024)) == ("--max-num-seqs", "1024")

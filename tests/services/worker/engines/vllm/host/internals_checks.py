@@ -4,20 +4,27 @@ import ast
 import itertools
 import json
 import mmap
+import os
 import tempfile
+import threading
 import unittest
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import torch
 import vllm
+from vllm.utils.torch_utils import set_torch_threads_for_runtime
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.attention.backend import AttentionType
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.kv_cache_layout import KVCacheLayout
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.structured_output import StructuredOutputManager
 
+from libs.controller.protocol import GenerationRequest
 from services.worker.engines.vllm.host import internals
-from services.worker.engines.vllm.host.arguments import check_arguments
+from services.worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from services.worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
 from services.worker.engines.vllm.host.protocol import StartError
 from services.worker.engines.vllm.host.rank import Layer, RankCache
@@ -69,6 +76,22 @@ def describe(config: dict, *arguments: str):
         return describe_model(model, [LayerFacts(internals.layer_spec(0, SPEC), 0, 32, "FLASH_ATTN")])
 
 
+def core_without_a_model(blocks: int) -> internals.Core:
+    """Wrap vLLM's real scheduler, whose steps the test answers."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "config.json").write_text(json.dumps(LLAMA))
+        config = internals.create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True, "block_size": 32})
+    config.cache_config.num_gpu_blocks = blocks + 1
+    cache = specs.KVCacheConfig(blocks + 1, [], [specs.KVCacheGroupSpec(["layer"], SPEC)])
+    scheduler = AsyncScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
+    with patch.object(
+        internals, "EngineCore", return_value=Mock(scheduler=scheduler, add_request=scheduler.add_request)
+    ):
+        core = internals.Core(config)
+    core.observe_steps(threading.Lock(), Mock(), Mock(), Mock())
+    return core
+
+
 class InternalsTest(unittest.TestCase):
     def test_gpu_backends_pass_the_self_test_in_every_layout(self) -> None:
         updates = {backend: backend_update(backend) for backend in ("FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")}
@@ -115,6 +138,42 @@ class InternalsTest(unittest.TestCase):
         assert plain != describe(
             LLAMA, '--hf-overrides={"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}'
         )
+
+    def test_a_model_with_a_vision_encoder_runs_as_a_text_model(self) -> None:
+        gemma = {"model_type": "paligemma", "architectures": ["PaliGemmaForConditionalGeneration"]}
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "config.json").write_text(json.dumps(gemma))
+            model = internals.create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True}).model_config
+            assert model.is_multimodal_model and not model.supports_multimodal_inputs and not model.is_mm_prefix_lm
+
+    def test_the_workers_thread_count_applies_only_to_a_cpu(self) -> None:
+        for device, threads in (("cpu", 2), ("cuda", 1)):
+            with patch.dict(os.environ, OMP_NUM_THREADS="2"), patch.object(internals, "configure_logging_if_needed"):
+                torch.set_num_threads(2)
+                internals.prepare_process(Mock(**{"device_config.device_type": device}))
+                set_torch_threads_for_runtime()
+                assert torch.get_num_threads() == threads
+
+    def test_vllms_own_refusals_take_one_line(self) -> None:
+        self.assert_refused(r"^Total number of attention heads .* size \(3\)\.$", describe, LLAMA, "-tp=3")
+
+    def test_a_burst_starts_only_what_can_finish_and_takes_linear_time(self) -> None:
+        core = core_without_a_model(blocks=100)
+        scheduler = core.engine.scheduler
+        for job in range(60):
+            parameters = {"max_tokens": 40, "prompt_logprobs": 0 if job % 2 else None}
+            request = internals.JobRequest(GenerationRequest(str(job), "", (job,) * 8, 8, 40), parameters, None)
+            core.pool.use_page_keys(request, bytes(32))
+            core.add(request)
+        with patch.object(core, "_blocks_to_finish", wraps=core._blocks_to_finish) as count:
+            step = scheduler.schedule()
+        assert (len(scheduler.running), core.spare_blocks()) == (50, 0) and count.call_count <= 2 * 60
+        while ids := list(step.num_scheduled_tokens):
+            rows = {name: row for row, name in enumerate(ids)}
+            scheduler.update_from_output(step, ModelRunnerOutput(ids, rows, [[7] for _ in ids]))
+            assert core.spare_blocks() == 100 - 2 * len(scheduler.running)
+            step = scheduler.schedule()
+        assert (scheduler.requests, core.preemptions) == ({}, 0)
 
     def assert_refused(self, name: str, function, *arguments) -> None:
         with self.subTest(name), self.assertRaisesRegex(StartError, name):
