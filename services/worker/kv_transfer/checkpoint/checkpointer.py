@@ -94,7 +94,8 @@ class ChunkCheckpointer:
         self._staging = Staging(settings.staging_bytes, counts, can_spill=bool(tiers.local.tiers))
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         # Chunks that were already in S3. They are copied to RAM and SSD when nothing else awaits capture.
-        self._cache_only: deque[CheckpointRange] = deque(maxlen=_MAX_CACHE_ONLY_RANGES)
+        # Their settlements wait for the copy, because an engine need not capture a settled range.
+        self._cache_only: deque[Settlement] = deque()
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
@@ -136,7 +137,7 @@ class ChunkCheckpointer:
     def status(self) -> CheckpointStatus:
         """Return the current backlog."""
         pending = sum(len(checkpoint.offers) for checkpoint in self._queue.pending())
-        return CheckpointStatus(pending, self._counts.deferred)
+        return CheckpointStatus(pending + len(self._cache_only), self._counts.deferred)
 
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
@@ -170,6 +171,8 @@ class ChunkCheckpointer:
             await asyncio.to_thread(executor.shutdown)
         for checkpoint in self._queue.pending():
             self._settle(checkpoint, Outcome.CLOSED)
+        while self._cache_only:
+            self._apply([self._cache_only.popleft()])
 
     # --- Step 1: look up ---
 
@@ -194,8 +197,8 @@ class ChunkCheckpointer:
             retry.reset()
             for checkpoint in chain:
                 already_durable = self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ()))
-                if already_durable and self._cache.tiers:
-                    self._cache_only.append(checkpoint.range)
+                if already_durable and self._cache.tiers and len(self._cache_only) < _MAX_CACHE_ONLY_RANGES:
+                    self._cache_only.append(already_durable.pop(0))
                 self._apply(already_durable)
 
     # --- Step 2: capture ---
@@ -212,8 +215,9 @@ class ChunkCheckpointer:
                 if not checkpoint.deferred:
                     checkpoint.deferred = True
                     self._counts.deferred += 1
-            elif self._cache_only and (reserved := self._reserve_staging(self._cache_only[0])):
-                await self._cache_durable_chunk(self._cache_only.popleft(), reserved)
+            elif self._cache_only and (reserved := self._reserve_staging(self._cache_only[0].range)):
+                await self._cache_durable_chunk(self._cache_only[0].range, reserved)
+                self._apply([self._cache_only.popleft()])
                 continue
             await self._wait_for_change()
 
@@ -453,7 +457,7 @@ class ChunkCheckpointer:
                 for token_range in self._engine.backfill(settlement.range):
                     self._counts.backfilled += 1
                     self.offer(token_range)
-        self._counts.pending = len(self._queue)
+        self._counts.pending = len(self._queue) + len(self._cache_only)
         self._changed.set()
 
     def _count(self, outcome: Outcome) -> None:
@@ -494,7 +498,7 @@ class ChunkCheckpointer:
         await self._changed.wait()
 
     async def _wait_until_empty(self) -> None:
-        while self._queue:
+        while self._queue or self._cache_only:
             await self._wait_for_change()
 
 

@@ -175,7 +175,6 @@ class ModelWorker(Worker):
     async def wait_idle(self) -> None:
         """Wait for all requests and checkpoints, and check that they leaked no pages."""
         await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
-        # A chunk that was already stored may still be pinned while it is copied to the local tiers.
         await until(lambda: all(pages.evictable == pages.resident for pages in self.engine.stats().pages.values()))
         self.engine.pool.check_integrity()
         assert_no_pages_in_use(self.engine)

@@ -53,6 +53,16 @@ async def test_from_a_local_tier_after_eviction(tier: Tier, folder, stores, prom
             assert worker.storage.tiers.store.counts.gets == gets
 
 
+async def test_from_ssd_after_recomputing_stored_chunks(folder, stores, prompts, restore, tmp_path) -> None:
+    async with run_worker(folder, stores) as origin:
+        first, chain = await store_turn(origin, prompts[0])
+    async with run_worker(folder, stores, chunk_dir=tmp_path, ram_bytes=0) as worker:
+        await worker.submit(prompts[0], 32, tenant_salt=first.request.tenant_salt)
+        await worker.evict_all()
+        assert worker.storage.counts.checkpoint.already_durable
+        await restore(worker, first, chain, Tier.SSD)
+
+
 async def test_an_evicted_prefix_is_recomputed_without_a_chain(folder, prompts, text, assert_exact) -> None:
     async with run_worker(folder) as worker:
         for prompt in prompts[:20]:

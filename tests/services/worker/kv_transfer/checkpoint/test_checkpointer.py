@@ -84,8 +84,11 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     assert worker.engine.outcomes(ranges[2:]) == [False] * 3
     await until(lambda: worker.counts.checkpoint.pending == 0)
     assert worker.engine.outcomes(ranges) == [True, True, False, False, False]
+    # The chunks were never captured, so the engine has to announce them again.
+    announced_again = dict(zip(ranges, worker.model.ranges(PROMPT), strict=True))
+    worker.engine.backfill = lambda failed: [announced_again.pop(failed)]
     assert await worker.drain() == 0
-    assert worker.engine.settled[-3:] == [(token_range, True) for token_range in ranges[2:]]
+    assert [settled.hash for settled, durable in worker.engine.settled if durable] == [each.hash for each in ranges]
 
 
 async def test_copying_hashing_and_writing_stay_off_the_event_loop(start_worker):

@@ -123,7 +123,8 @@ class FakeEngine:
 
     def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, GroupKV] | None:
         groups = self.resident.get(token_range.hash)
-        if groups is None:
+        # Like the paged engine, this one refuses a settled range even while its KV cache is resident.
+        if groups is None or any(settled == token_range for settled, _ in self.settled):
             return None
         self.captures[token_range.hash] += 1
         return {
