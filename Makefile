@@ -116,6 +116,10 @@ $(addprefix test-,$(SERVICES)): test-%: .venv-%
 test-%: setup
 	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
 
+.PHONY: chaos
+chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
+	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
+
 bench: setup $(if $(filter vllm_engine,$(NAME)),$(VLLM_CPU))  ## Run one benchmark (NAME=...); without NAME, list them.
 	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")
 

@@ -124,13 +124,14 @@ class AdminClient:
             request = router_pb2.ListWorkersRequest()
             response = await router.ListWorkers(request, timeout=_RPC_TIMEOUT_S, wait_for_ready=True)
             routable = {
-                status.endpoint.worker: status.endpoint.epoch for status in response.workers if _is_routable(status)
+                status.endpoint.worker: status.endpoint.epoch for status in response.workers if is_routable(status)
             }
             epochs.append(routable.get(name, 0))
         return epochs
 
 
-def _is_routable(status: router_pb2.WorkerStatus) -> bool:
+def is_routable(status: router_pb2.WorkerStatus) -> bool:
+    """Return whether the router that reported this status would send requests to the worker."""
     current = status.heartbeat.epoch == status.endpoint.epoch
     return current and status.listed and bool(status.tunnels) and not status.heartbeat.draining
 

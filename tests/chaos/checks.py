@@ -1,0 +1,108 @@
+"""Examine the cluster after the last fault. Each check returns one sentence for each problem that it finds."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+from cli.demo.admin_client import AdminClient, describe
+from cli.embedded.polling import WaitTimeoutError, poll
+from tests.chaos.cluster import ChaosCluster
+from tests.chaos.load import Load, Stream
+from tests.e2e.support import SEGUE, random_prompt
+from tests.support.processes import run_command
+
+_TIMEOUT_S = 90.0
+_ZERO_AT_REST = {
+    "ingress": ("running", "upstream_active", "request_memory_bytes"),
+    "router": ("active", "queue_length", "uncovered", "pool_held", "pool_routes", "pool_bound"),
+    "worker": (
+        *("active", "decoding", "waiting", "pages_reserved", "pages_loading", "pages_evicting"),
+        *("restore_active", "restore_fetching", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
+        *("checkpoint_pending", "checkpoint_uploading", "checkpoint_staged_bytes", "replicas_waiting"),
+        *("ram_leases", "ssd_leases", "peer_server_streams", "peer_server_piece_bytes", "placement_copying"),
+    ),
+}
+
+
+async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
+    """Check that each worker saves a new prompt to S3 and its disk, and that old conversations become durable."""
+    async with aclosing(AdminClient(cluster, cluster.model)) as admin:
+        try:
+            for worker in cluster.healthy("worker"):
+                subject = f"a new prompt on {worker.name}"
+                stream = await _new_prompt_on(worker.name, load)
+                await admin.wait_until_durable(
+                    stream.prompt, (await describe(worker.address.target)).endpoint.volume_id
+                )
+            for history in filter(None, load.conversations):
+                stream = await load.request(history + random_prompt(64, len(history))[1:], 1)
+                subject = f"the conversation of {stream.request_id}"
+                await admin.wait_until_durable(stream.prompt)
+        except WaitTimeoutError as error:
+            return [f"{subject} was not checkpointed: {error}"]
+    return []
+
+
+async def stored_chunks(cluster: ChaosCluster) -> list[str]:
+    """Check every record of the catalog against the bytes in the bucket."""
+    bucket = {f"SEGUE_CATALOG_{name.upper()}": value for name, value in cluster.s3_server.service_settings.items()}
+    env = os.environ | bucket | {"SEGUE_CATALOG": cluster.catalog_target}
+    result = await run_command([*SEGUE, "cache", "verify"], 600, env=env)
+    return [f"`segue cache verify` failed: {result.output}"] if result.code else []
+
+
+async def leaks(cluster: ChaosCluster) -> list[str]:
+    """Check that the idle cluster holds nothing for a request."""
+
+    async def find() -> list[str]:
+        found = [f"{file} was left behind" for disk in cluster.disks.values() for file in disk.chunk_dir.glob("tmp/*")]
+        totals = {"tunnels": 0.0, "pool_writers": 0.0}
+        for component, gauges in _ZERO_AT_REST.items():
+            for replica in cluster.healthy(component):
+                metrics = await cluster.metrics(replica, _TIMEOUT_S)
+                found += [f"{replica.name} has {name} = {metrics[name]:g} at rest" for name in gauges if metrics[name]]
+                if component == "worker" and (pinned := metrics["pages_resident"] - metrics["pages_evictable"]):
+                    found.append(f"{replica.name} has {pinned:g} pinned pages at rest")
+                totals = {name: total + metrics.get(name, 0) for name, total in totals.items()}
+        if totals["tunnels"] != totals["pool_writers"]:
+            found.append("the workers count {tunnels:g} tunnels, and the routers {pool_writers:g}".format_map(totals))
+        return found
+
+    return await _lasting(find)
+
+
+async def orphans(state: Path) -> list[str]:
+    """Check that no descendant of a service, such as vLLM, has outlived the cluster."""
+
+    def find() -> list[str]:
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if (process / "cwd").samefile(state):
+                    found.append(f"process {process.name} outlived the cluster")
+        return found
+
+    return await _lasting(lambda: asyncio.to_thread(find))
+
+
+async def _lasting(find: Callable[[], Awaitable[list[str]]]) -> list[str]:
+    """Return the problems that do not go away by themselves."""
+    with suppress(WaitTimeoutError):
+        async for _ in poll("the problems are gone", _TIMEOUT_S, interval_s=1.0):
+            if not (problems := await find()):
+                break
+    return problems
+
+
+async def _new_prompt_on(worker: str, load: Load) -> Stream:
+    """Send bursts, which the routers spread over the workers, until this worker serves a request."""
+    async for _ in poll(f"{worker} serves a request", _TIMEOUT_S):
+        burst = [load.request(random_prompt(300, random.getrandbits(64)), 1) for _ in range(6)]
+        if served := [stream for stream in await asyncio.gather(*burst) if stream.served.get("worker") == worker]:
+            break
+    return served[0]

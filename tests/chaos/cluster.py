@@ -1,0 +1,197 @@
+"""A local cluster with two replicas of each service, whose internal connections all pass through fault proxies."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+
+import grpc.aio
+import httpx
+
+from cli.demo.admin_client import describe, is_routable
+from cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
+from cli.embedded.cluster import Cluster, ClusterSpec
+from cli.embedded.polling import poll
+from cli.embedded.services import ServiceAddress, service_spec
+from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
+from tests.chaos.disks import Disk, mounted_disk
+from tests.support.fault_proxy import FaultProxy
+from tests.support.paths import REPO_ROOT
+
+_RECOVERY_TIMEOUT_S = 300.0
+_PROBE_TIMEOUT_S = 2.0
+_PROBE_INTERVAL_S = 0.25
+
+
+@dataclass(eq=False)
+class Replica:
+    """One process of a service or a store, across its restarts.
+
+    Attributes:
+        child: The current process.
+        address: Where a service really listens. Stores have None.
+        healthy: False from the start of a fault until the replica has recovered.
+    """
+
+    component: str
+    child: Child
+    address: ServiceAddress | None = None
+    healthy: bool = True
+
+    @property
+    def name(self) -> str:
+        return self.child.spec.name
+
+
+class ChaosCluster(Cluster):
+    """A cluster in which nothing restarts by itself, so that an unexpected exit is noticed.
+
+    Attributes:
+        proxies: The proxy in front of each replica, by name. The catalogs share one, like a Kubernetes Service.
+    """
+
+    def __init__(self, spec: ClusterSpec, supervisor: Supervisor, stack: AsyncExitStack, http: httpx.AsyncClient):
+        super().__init__(replace(spec, routers=2, restart=False), supervisor, lambda _step, _fraction: None)
+        self.http = http
+        self.replicas: dict[str, Replica] = {}
+        self.proxies: dict[str, FaultProxy] = {}
+        self.disks: dict[str, Disk] = {}
+        self._stack = stack
+
+    @property
+    def model(self) -> str:
+        return next(iter(self.model_folders))
+
+    async def start(self) -> None:
+        await self._start_stores_and_fetch_models()
+        self.replicas = {"etcd": Replica("etcd", self.etcd), "minio": Replica("minio", self.s3)}
+        etcd = await self._proxy("etcd", self.etcd_server.endpoint)
+        minio = await self._proxy("minio", self.s3_server.endpoint)
+        s3 = self.s3_server.service_settings | {"s3_endpoint": f"http://{minio}"}
+
+        catalog = {"catalog": await self._proxy("catalog-0", self.catalog_target)}
+        self.proxies["catalog-1"] = self.proxies["catalog-0"]
+        for index, address in enumerate((self._catalog_address, ServiceAddress.allocate())):
+            self._add("catalog", index, address, {"etcd_endpoint": etcd, **s3})
+        for replica in self.healthy("catalog"):
+            await replica.child.wait_started()
+            self.set_healthy(replica, True)
+
+        routers = [await self._proxy(f"router-{index}", target) for index, target in enumerate(self.router_targets)]
+        ingress = {
+            "routers": ",".join(routers),
+            "models": f"{self.model}={self.model_folders[self.model]}",
+            "tenant_secret": self.tenant_secret,
+        }
+        for index, address in enumerate(self._router_addresses):
+            await self._add_worker(index, catalog | s3)
+            self._add("router", index, address, {**catalog, **self.spec.router_settings})
+            self._add("ingress", index, ServiceAddress.allocate(), {**catalog, **ingress, **self.spec.ingress_settings})
+        for replica in self.healthy("worker") + self.healthy("router") + self.healthy("ingress"):
+            await replica.child.wait_started()
+            await self.wait_in_service(replica)
+
+    def healthy(self, component: str) -> list[Replica]:
+        return [replica for replica in self.replicas.values() if replica.component == component and replica.healthy]
+
+    def set_healthy(self, replica: Replica, healthy: bool) -> None:
+        """Mark a replica. Only healthy catalogs and ingresses get new connections, but existing ones stay."""
+        replica.healthy = healthy
+        self.proxies["catalog-0"].targets = [_split(catalog.address.target) for catalog in self.healthy("catalog")]
+
+    async def restart(self, replica: Replica) -> None:
+        """Replace an exited process. A service may refuse to start during another fault, so this keeps trying."""
+        await self._supervisor.stop(replica.child)
+        async for _ in poll(f"{replica.name} starts", _RECOVERY_TIMEOUT_S, interval_s=1.0):
+            with suppress(ChildFailedError):
+                replica.child = await self._supervisor.start(replica.child.spec)
+                return
+
+    async def wait_in_service(self, replica: Replica) -> None:
+        """Wait until a replica is ready and connected to all its healthy neighbours."""
+        async for _ in poll(f"{replica.name} is in service", _RECOVERY_TIMEOUT_S, interval_s=0):
+            # Sleeping first gives the neighbours time to notice a reset.
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+            with suppress(Exception):  # As in `Probe`, any error means "not yet".
+                if await replica.child.spec.probe() and await self._is_connected(replica):
+                    return
+
+    async def metrics(self, replica: Replica, timeout_s: float = _PROBE_TIMEOUT_S) -> dict[str, float]:
+        """Return a service's metrics, summed over their labels and without the `segue_SERVICE_` prefix."""
+        response = await self.http.get(replica.address.metrics_url, timeout=timeout_s)
+        prefix, totals = f"segue_{replica.component}_", Counter()
+        # prometheus_client's parser is slow enough to stall the proxies, which share this event loop.
+        for line in response.raise_for_status().text.splitlines():
+            if line.startswith(prefix):
+                series, _, value = line.removeprefix(prefix).rpartition(" ")
+                totals[series.partition("{")[0]] += float(value)
+        return dict(totals)
+
+    async def _is_connected(self, replica: Replica) -> bool:
+        workers, routers, ingresses = ({*self.healthy(component)} for component in ("worker", "router", "ingress"))
+        match replica.component:
+            case "worker":
+                return all([await _can_route(router, replica) for router in routers])
+            case "router":
+                tunnels = [(await self.metrics(ingress))["router_tunnels_up"] for ingress in ingresses]
+                return min(tunnels) == 2 and all([await _can_route(replica, worker) for worker in workers])
+            case "ingress":
+                return (await self.metrics(replica))["router_tunnels_up"] >= len(routers)
+        return True
+
+    async def _proxy(self, name: str, target: str) -> str:
+        self.proxies[name] = await self._stack.enter_async_context(FaultProxy(*_split(target)))
+        return self.proxies[name].address
+
+    async def _add_worker(self, index: int, shared_settings: Mapping[str, str]) -> None:
+        address = ServiceAddress.allocate()
+        disk = self.disks[f"disk-{index}"] = self._stack.enter_context(mounted_disk(self.spec.state / f"disk-{index}"))
+        settings = {
+            "worker_id": f"worker-{index}",
+            "advertise": await self._proxy(f"worker-{index}", address.target),
+            "model": str(self.model_folders[self.model]),
+            "served_model_name": self.model,
+            "chunk_dir": str(disk.chunk_dir),
+        }
+        self._add("worker", index, address, {**settings, **shared_settings, **self.spec.worker_settings})
+
+    def _add(self, service: str, index: int, address: ServiceAddress, settings: Mapping[str, str]) -> None:
+        spec = service_spec(service, address, settings, name=f"{service}-{index}", restart=False)
+        spec = replace(
+            spec,
+            cwd=self.spec.state,  # `checks.orphans` finds descendants by their working directory.
+            env={**spec.env, "PYTHONPATH": str(REPO_ROOT)},
+            ready_timeout_s=_RECOVERY_TIMEOUT_S,
+            probe_interval_s=_PROBE_INTERVAL_S,
+        )
+        self.replicas[spec.name] = Replica(service, self._supervisor.spawn(spec), address)
+
+
+@asynccontextmanager
+async def run_chaos_cluster(spec: ClusterSpec, sink: Sink) -> AsyncIterator[ChaosCluster]:
+    """Yield a ready cluster, and kill it when the context ends."""
+    limits = httpx.Limits(max_keepalive_connections=0)
+    async with AsyncExitStack() as stack, httpx.AsyncClient(limits=limits) as http, Supervisor(sink) as supervisor:
+        cluster = ChaosCluster(spec, supervisor, stack, http)
+        try:
+            await cluster.start()
+            yield cluster
+        finally:
+            for child in supervisor.children:
+                child.kill(signal.SIGKILL)
+
+
+async def _can_route(router: Replica, worker: Replica) -> bool:
+    async with asyncio.timeout(_PROBE_TIMEOUT_S), grpc.aio.insecure_channel(router.address.target) as channel:
+        process = (worker.name, (await describe(worker.address.target)).endpoint.epoch)
+        response = await router_pb2_grpc.RouterStub(channel).ListWorkers(router_pb2.ListWorkersRequest())
+    return process in {(item.endpoint.worker, item.endpoint.epoch) for item in response.workers if is_routable(item)}
+
+
+def _split(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host, int(port)

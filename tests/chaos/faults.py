@@ -1,0 +1,168 @@
+"""Inject the scheduled faults. Those of one component run in turn, and those of different components overlap."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import httpx
+
+from cli.embedded.children import State
+from tests.chaos.cluster import ChaosCluster, Replica
+from tests.chaos.disks import Disk
+from tests.chaos.load import Load, Outcome, Stream
+from tests.chaos.schedule import Fault
+
+_AIM_TIMEOUT_S = 8.0
+_BUSY_GAUGES = {"worker": "decoding", "router": "pool_routes"}
+# Clients should not notice a storage fault, so the evidence for one comes from these counters of the workers.
+_SYMPTOMS = {
+    "catalog": ("checkpoint_catalog_failed_total",),
+    "etcd": ("checkpoint_catalog_failed_total",),
+    "minio": ("store_failed_total",),
+    "disk": ("local_cache_ssd_write_failures_total", "ssd_evicted_files_total"),
+}
+
+
+@dataclass
+class Injection:
+    """A fault that was injected.
+
+    Attributes:
+        started: Monotonic time of the injection.
+        streams: The requests that were open at that moment, on any replica.
+        recovery_s: Time from the end of the fault until the replica was in service. Disks have None.
+        symptoms: Storage operations that failed meanwhile, and files evicted from a full disk.
+    """
+
+    fault: Fault
+    started: float
+    streams: list[Stream]
+    recovery_s: float | None = None
+    symptoms: int = 0
+
+    @property
+    def moved(self) -> int:
+        """The number of streams that lost the target and continued by a resume, a failover or a retry."""
+        match self.fault.kind.component:
+            case "worker":
+                return sum(self.fault.target in [a["worker"] for a in stream.attempts[:-1]] for stream in self.streams)
+            case "router":
+                return sum(stream.served.get("routers", 1) > 1 for stream in self.streams)
+            case "ingress":
+                return sum(stream.outcome is Outcome.RETRIED for stream in self.streams)
+        return 0
+
+    @property
+    def pause_s(self) -> float:
+        """The longest wait for a token among `streams`."""
+        return max((stream.longest_pause_s(self.started) for stream in self.streams), default=0.0)
+
+
+class Injector:
+    """Run a schedule. `problems` collects crashes that were not injected, and unclean exits after SIGTERM."""
+
+    def __init__(self, cluster: ChaosCluster, load: Load, announce: Callable[[str], None]) -> None:
+        self.injections: list[Injection] = []
+        self.problems: list[str] = []
+        self._cluster = cluster
+        self._load = load
+        self._announce = announce
+
+    async def run(self, schedule: Sequence[Fault]) -> None:
+        """Return when the last fault is healed, or raise an ExceptionGroup if a replica does not recover."""
+        async with asyncio.TaskGroup() as tasks:
+            for component in {fault.kind.component for fault in schedule}:
+                tasks.create_task(self._run_in_turn([fault for fault in schedule if fault.kind.component == component]))
+        for component in {replica.component for replica in self._cluster.replicas.values()}:
+            await self._restart_crashed(component)
+
+    async def _run_in_turn(self, faults: Sequence[Fault]) -> None:
+        start = time.monotonic()
+        for fault in faults:
+            await asyncio.sleep(start + fault.at_s - time.monotonic())
+            await self._restart_crashed(fault.kind.component)
+            before = await self._count_symptoms(fault)
+            await self._aim(fault)
+            injection = Injection(fault, time.monotonic(), self._load.running)
+            self.injections.append(injection)
+            duration = f" for {fault.duration_s:.0f} s" if fault.duration_s else ""
+            self._announce(f"{fault.target}: {fault.kind.action}{duration}")
+            if fault.kind.component == "disk":
+                await _break_disk(self._cluster.disks[fault.target], fault)
+            else:
+                injection.recovery_s = await self._break_replica(self._cluster.replicas[fault.target], fault)
+            self._announce(f"{fault.target}: recovered")
+            after = await self._count_symptoms(fault)
+            injection.symptoms = int(sum(after[pid] - before[pid] for pid in before.keys() & after.keys()))
+
+    async def _aim(self, fault: Fault) -> None:
+        """Wait until the target is in the middle of a stream. Routing may keep it idle, so the wait is limited."""
+        self._load.wake()
+        with suppress(TimeoutError, httpx.TransportError):
+            async with asyncio.timeout(_AIM_TIMEOUT_S):
+                while not await self._is_streaming(fault):
+                    if not self._load.running:
+                        self._load.wake()
+                    await asyncio.sleep(0.03)
+
+    async def _is_streaming(self, fault: Fault) -> bool:
+        streams = [stream for stream in self._load.running if 4 < len(stream.output) < stream.max_tokens - 16]
+        if fault.kind.component == "ingress":
+            return any(stream.ingress == fault.target for stream in streams)
+        if streams and (gauge := _BUSY_GAUGES.get(fault.kind.component)):
+            return (await self._cluster.metrics(self._cluster.replicas[fault.target]))[gauge] > 0
+        return bool(streams)
+
+    async def _break_replica(self, replica: Replica, fault: Fault) -> float:
+        """Inject and heal a fault, and return the recovery time in seconds."""
+        action, process = fault.kind.action, replica.child
+        self._cluster.set_healthy(replica, False)
+        if action == "reset":
+            self._cluster.proxies[fault.target].reset()
+        else:
+            process.kill(signal.Signals[action])
+        await asyncio.sleep(fault.duration_s)
+        healed = time.monotonic()
+        if action == "SIGSTOP":
+            process.kill(signal.SIGCONT)
+        elif action != "reset":
+            await process.wait_crashed()
+            if action == "SIGTERM" and process.exit_code != 0:
+                self.problems.append(f"{fault.target} exited with status {process.exit_code} after SIGTERM")
+            await self._cluster.restart(replica)
+        await self._cluster.wait_in_service(replica)
+        self._cluster.set_healthy(replica, True)
+        return time.monotonic() - healed
+
+    async def _restart_crashed(self, component: str) -> None:
+        for replica in self._cluster.healthy(component):
+            if replica.child.state is State.ENDED:
+                self.problems.append(f"{replica.name} exited by itself with status {replica.child.exit_code}")
+                await self._cluster.restart(replica)
+                await self._cluster.wait_in_service(replica)
+
+    async def _count_symptoms(self, fault: Fault) -> dict[int, float]:
+        """Return the counts by process id, because a restart resets them."""
+        counts = {}
+        if names := _SYMPTOMS.get(fault.kind.component):
+            for worker in self._cluster.healthy("worker"):
+                with suppress(httpx.TransportError):  # Another fault may hit the worker just now.
+                    metrics = await self._cluster.metrics(worker)
+                    counts[worker.child.pid] = sum(metrics[name] for name in names)
+        return counts
+
+
+async def _break_disk(disk: Disk, fault: Fault) -> None:
+    end = time.monotonic() + fault.duration_s
+    if fault.kind.action == "vanished":
+        await asyncio.to_thread(disk.vanish)
+    while time.monotonic() < end:
+        if fault.kind.action == "full":  # The worker evicts files to make room, so that room is taken too.
+            await asyncio.to_thread(disk.fill)
+        await asyncio.sleep(0.1)
+    disk.heal()

@@ -1,0 +1,187 @@
+"""Users who hold multi-turn conversations over the HTTP API, and a record of everything that they receive."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import json
+import random
+import re
+import signal
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any
+
+import httpx
+
+from cli.embedded.children import Child, ChildFailedError
+from cli.exactness import Generation
+from tests.chaos.cluster import ChaosCluster
+from tests.e2e.support import SAMPLED, random_prompt
+
+HUNG_AFTER_S = 120.0
+_CONVERSATIONS_PER_USER = 3
+_MAX_HISTORY_TOKENS = 1_300
+_THINK_S = (3.0, 12.0)
+_ABANDON_SHARE = 0.04
+_QUARANTINE = re.compile("prompt quarantined|workers were lost while running")
+
+
+class Outcome(enum.StrEnum):
+    RUNNING = "running"
+    COMPLETED = "completed"
+    ABANDONED = "abandoned"  # The user hung up on purpose.
+    RETRIED = "retried"  # The ingress was killed, and another stream repeats the request.
+    QUARANTINED = "quarantined"
+    FAILED = "failed"
+    HUNG = "hung"
+
+
+@dataclass
+class Stream:
+    """One HTTP request.
+
+    Attributes:
+        times: Monotonic times of the start, of each chunk and of the end.
+        served: The response's `segue` object, if the stream completed.
+    """
+
+    prompt: list[int]
+    max_tokens: int
+    sampling: Mapping[str, object] | None = None
+    ingress: str = ""
+    request_id: str = ""
+    output: list[int] = field(default_factory=list)
+    times: list[float] = field(default_factory=lambda: [time.monotonic()])
+    served: dict[str, Any] = field(default_factory=dict)
+    outcome: Outcome = Outcome.RUNNING
+    error: str = ""
+
+    @property
+    def generation(self) -> Generation:
+        return Generation(self.request_id, self.prompt, self.output, self.sampling)
+
+    @property
+    def attempts(self) -> list[dict[str, Any]]:
+        return self.served.get("attempt_details", [])
+
+    def longest_pause_s(self, since: float) -> float:
+        return max((end - max(start, since) for start, end in pairwise(self.times) if end > since), default=0.0)
+
+
+class _ApiError(Exception):
+    """The API answered with an error, or ended a stream without `[DONE]`."""
+
+
+class Load:
+    """The users. They are idle most of the time to save CPU, and `wake` makes them all send just before a fault."""
+
+    def __init__(self, cluster: ChaosCluster, seed: int, users: int) -> None:
+        self.streams: list[Stream] = []
+        self.conversations: list[list[int]] = [[] for _ in range(users * _CONVERSATIONS_PER_USER)]
+        self._cluster = cluster
+        self._seed = seed
+        self._users = users
+        self._woken = asyncio.Event()
+        self._stopping = False
+
+    @property
+    def running(self) -> list[Stream]:
+        return [stream for stream in self.streams if stream.outcome is Outcome.RUNNING]
+
+    async def run(self) -> None:
+        """Send requests until `stop` is called, and let the last ones finish."""
+        async with asyncio.TaskGroup() as tasks:
+            for user in range(self._users):
+                tasks.create_task(self._run_user(user))
+
+    def wake(self) -> None:
+        self._woken.set()
+        self._woken.clear()
+
+    def stop(self) -> None:
+        self._stopping = True
+        self.wake()
+
+    async def request(
+        self, prompt: list[int], max_tokens: int, sampling: Mapping[str, object] | None = None, abandon: bool = False
+    ) -> Stream:
+        """Send a request to a healthy ingress. It is repeated only if that ingress is killed."""
+        while True:
+            ingresses = self._cluster.healthy("ingress")
+            ingress = ingresses[len(self.streams) % len(ingresses)]
+            stream, process = Stream(prompt, max_tokens, sampling, ingress.name), ingress.child
+            self.streams.append(stream)
+            try:
+                async with asyncio.timeout(HUNG_AFTER_S):
+                    stream.outcome = await self._receive(stream, ingress.address.target, abandon)
+            except TimeoutError:
+                stream.outcome = Outcome.HUNG
+            except _ApiError as error:
+                stream.error = str(error)
+                stream.outcome = Outcome.QUARANTINED if _QUARANTINE.search(stream.error) else Outcome.FAILED
+            except httpx.TransportError as error:
+                stream.error = repr(error)
+                stream.outcome = Outcome.RETRIED if await _was_killed(process) else Outcome.FAILED
+            stream.times.append(time.monotonic())
+            if stream.outcome is not Outcome.RETRIED:
+                return stream
+
+    async def _run_user(self, user: int) -> None:
+        rng = random.Random(f"{self._seed}/{user}")
+        system_prompt = random_prompt(300, self._seed)
+        while not self._stopping:
+            history = rng.choice(self.conversations[user :: self._users])
+            if not 0 < len(history) < _MAX_HISTORY_TOKENS:
+                history[:] = system_prompt
+            prompt = history + random_prompt(rng.randint(20, 160), rng.getrandbits(64))[1:]
+            # The reference implements only the native engine's random numbers.
+            sampled = rng.random() < 0.5 and self._cluster.spec.engine == "native"
+            sampling = {**SAMPLED, "seed": rng.getrandbits(31)} if sampled else None
+            stream = await self.request(prompt, rng.randint(24, 64), sampling, rng.random() < _ABANDON_SHARE)
+            history[:] = prompt + stream.output
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._woken.wait(), 0 if self._stopping else rng.uniform(*_THINK_S))
+
+    async def _receive(self, stream: Stream, ingress: str, abandon: bool) -> Outcome:
+        body = {
+            "model": self._cluster.model,
+            "prompt": stream.prompt,
+            "max_tokens": stream.max_tokens,
+            "ignore_eos": True,
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+            **(stream.sampling or {"temperature": 0}),
+        }
+        url = f"http://{ingress}/v1/completions"
+        async with self._cluster.http.stream("POST", url, json=body, timeout=None) as response:
+            stream.request_id = response.headers["x-request-id"]
+            if response.status_code != 200:
+                raise _ApiError(f"HTTP {response.status_code}: {(await response.aread()).decode()}")
+            async for line in response.aiter_lines():
+                if line == "data: [DONE]":
+                    return Outcome.COMPLETED
+                if line.startswith("data: "):
+                    _record_chunk(stream, json.loads(line.removeprefix("data: ")))
+                if abandon and stream.output:
+                    return Outcome.ABANDONED
+        raise _ApiError("the stream ended without [DONE]")
+
+
+def _record_chunk(stream: Stream, chunk: Mapping[str, Any]) -> None:
+    if "error" in chunk:
+        raise _ApiError(chunk["error"]["message"])
+    stream.times.append(time.monotonic())
+    stream.served = chunk.get("segue") or stream.served
+    for choice in chunk["choices"]:
+        stream.output += choice["token_ids"]
+
+
+async def _was_killed(process: Child) -> bool:
+    with suppress(ChildFailedError):  # A connection breaks slightly before the exit is reported.
+        await process.wait_ended(5.0)
+    return process.exit_code == -signal.SIGKILL

@@ -1,0 +1,105 @@
+"""The figures of a run, and the verdict on them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+
+from tests.chaos.faults import Injection
+from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
+from tests.chaos.schedule import KINDS
+
+MIN_COMPLETION = 0.995
+
+
+@dataclass
+class Report:
+    """The results of one run, or of several together.
+
+    Attributes:
+        streams: The requests that were sent while the schedule ran.
+        problems: The findings of the injector, the final checks and the reference model.
+        checked_tokens: Output tokens that were compared with the reference.
+        differing_tokens: Those that the reference would not have chosen, including floating-point ties.
+    """
+
+    streams: list[Stream] = field(default_factory=list)
+    injections: list[Injection] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    checked_tokens: int = 0
+    differing_tokens: int = 0
+
+    def __add__(self, other: Report) -> Report:
+        return Report(**{name: value + getattr(other, name) for name, value in vars(self).items()})
+
+    @property
+    def outcomes(self) -> Counter[Outcome]:
+        return Counter(stream.outcome for stream in self.streams)
+
+    @property
+    def completion(self) -> float:
+        """The share of requests that completed, leaving out abandoned and quarantined ones."""
+        completed, failed, hung = (self.outcomes[key] for key in (Outcome.COMPLETED, Outcome.FAILED, Outcome.HUNG))
+        return completed / max(1, completed + failed + hung)
+
+    @property
+    def restored_tokens(self) -> Counter[str]:
+        tokens = Counter()
+        for stream in self.streams:
+            for attempt in stream.attempts:
+                tokens += {tier: share["tokens"] for tier, share in attempt["restored_by_tier"].items()}
+        return tokens
+
+    def failures(self) -> Iterator[str]:
+        """Yield the reasons why the run did not pass. Faults that had no effect prove nothing, so they are one."""
+        yield from self.problems
+        for stream in self.streams:
+            if stream.outcome is Outcome.HUNG:
+                yield f"request {stream.request_id} hung for {HUNG_AFTER_S:g} s"
+            if stream.outcome is Outcome.COMPLETED and len(stream.output) != stream.max_tokens:
+                yield f"request {stream.request_id} got {len(stream.output)} tokens instead of {stream.max_tokens}"
+        if self.completion < MIN_COMPLETION:
+            yield f"only {self.completion:.2%} of the requests completed"
+        if not self.restored_tokens:
+            yield "no KV cache was restored"
+        effects = Counter()
+        for injection in self.injections:
+            effects[injection.fault.kind.component] += injection.moved + injection.symptoms
+        yield from (f"no {component} fault had a visible effect" for component, count in effects.items() if not count)
+
+    def markdown(self) -> str:
+        outcomes = self.outcomes
+        restored = ", ".join(f"{count:,} from {tier}" for tier, count in self.restored_tokens.most_common())
+        unserved = [stream for stream in self.streams if stream.outcome in (Outcome.FAILED, Outcome.QUARANTINED)]
+        lines = [
+            f"- Faults: {len(self.injections)}",
+            f"- Requests: {outcomes[Outcome.COMPLETED]:,} completed ({self.completion:.2%}), "
+            f"{outcomes[Outcome.FAILED]} failed, {outcomes[Outcome.HUNG]} hung, "
+            f"{outcomes[Outcome.ABANDONED]} abandoned on purpose",
+            f"- Retries after the death of an ingress: {outcomes[Outcome.RETRIED]}",
+            f"- Refused by the crash quarantine, all of them innocent: {outcomes[Outcome.QUARANTINED]}",
+            f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
+            f"- Tokens restored: {restored or 'none'}",
+            *(f"- Request {stream.request_id} {stream.outcome}: {stream.error}" for stream in unserved),
+            "",
+            *self._recovery_table(),
+            "",
+            *([f"FAILED: {failure}" for failure in self.failures()] or ["PASSED"]),
+        ]
+        return "\n".join(lines) + "\n"
+
+    def _recovery_table(self) -> Iterator[str]:
+        yield "| Fault | Count | Streams moved | Storage errors | Pause (median / max s) | Recovery (median / max s) |"
+        yield "|---|--:|--:|--:|--:|--:|"
+        for kind in KINDS:
+            if group := [injection for injection in self.injections if injection.fault.kind == kind]:
+                moved, symptoms = sum(item.moved for item in group), sum(item.symptoms for item in group)
+                pause = _median_and_max([item.pause_s for item in group if item.streams])
+                recovery = _median_and_max([item.recovery_s for item in group if item.recovery_s is not None])
+                yield f"| {kind} | {len(group)} | {moved or ''} | {symptoms or ''} | {pause} | {recovery} |"
+
+
+def _median_and_max(values: Sequence[float]) -> str:
+    return f"{median(values):.1f} / {max(values):.1f}" if values else ""
