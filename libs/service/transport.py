@@ -66,11 +66,14 @@ class Transport:
         return int(self.keepalive_s * 1_000)
 
     def _common_options(self) -> Options:
+        timeout_ms = min(_KEEPALIVE_TIMEOUT_MS, self._keepalive_ms * 2)
         return [
             ("grpc.max_receive_message_length", self.max_message_bytes),
             ("grpc.max_send_message_length", self.max_message_bytes),
             ("grpc.keepalive_time_ms", self._keepalive_ms),
-            ("grpc.keepalive_timeout_ms", min(_KEEPALIVE_TIMEOUT_MS, self._keepalive_ms * 2)),
+            ("grpc.keepalive_timeout_ms", timeout_ms),
+            # Current gRPC releases ignore the option above and would wait for 60 s.
+            ("grpc.http2.ping_timeout_ms", timeout_ms),
             ("grpc.keepalive_permit_without_calls", 1),
             # Keep pinging on idle streams, to detect half-open connections.
             ("grpc.http2.max_pings_without_data", 0),

@@ -47,6 +47,7 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     # Pings detect a dead connection under an idle watch. etcd allows one every 5 s, and only during a call.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),  # Current gRPC releases ignore the option above and would wait for 60 s.
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", 64 << 20),
     # Each client gets its own connection, so that clients in one process fail independently.

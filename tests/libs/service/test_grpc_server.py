@@ -17,6 +17,7 @@ from libs.service.channel import open_channel
 from libs.service.errors import ServiceError, read_error
 from libs.service.grpc_server import BindError, GrpcServer
 from libs.service.transport import Transport
+from tests.support.fault_proxy import FaultProxy
 
 # grpc.aio has one completion queue per process, which does not tolerate a new event loop per test.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -273,6 +274,21 @@ async def test_server_accepts_pings_only_at_its_configured_rate() -> None:
         True,
         False,
     ]
+
+
+@pytest.mark.slow
+async def test_client_leaves_a_frozen_server_after_the_keepalive_timeout() -> None:
+    transport = Transport(keepalive_s=1)
+    async with (
+        served(transport) as server,
+        FaultProxy("127.0.0.1", int(server.target.rpartition(":")[2])) as proxy,
+        open_channel(proxy.address, transport) as channel,
+    ):
+        await call(channel, "Unary", b"x")
+        proxy.blackhole()
+        with pytest.raises(grpc.aio.AioRpcError) as caught:  # The deadline is below gRPC's default of 60 s.
+            await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30)
+        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:

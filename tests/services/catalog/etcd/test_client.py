@@ -103,6 +103,16 @@ async def test_unresponsive_server_fails_at_the_deadline(etcd_server: EtcdServer
                 await call
 
 
+@pytest.mark.slow
+async def test_connection_to_a_frozen_member_is_given_up(etcd_server: EtcdServer) -> None:
+    async with FaultProxy("127.0.0.1", etcd_server.client_port) as proxy, etcd_client(proxy.address) as client:
+        await client.revision()
+        proxy.blackhole()
+        client.timeout_s = 40  # Below gRPC's default ping timeout of 60 s.
+        with pytest.raises(EtcdUnavailableError, match="UNAVAILABLE"):
+            await client.revision()
+
+
 async def test_write_is_not_resent_when_its_response_is_lost(etcd: EtcdClient, prefix: str) -> None:
     requests = []
 
