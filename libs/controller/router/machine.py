@@ -366,6 +366,8 @@ class RouterMachine:
         out_of_capacity = reply.reason in CAPACITY_DECLINES
         # The worker evicted the prefix, but its candidates for other tiers are still valid.
         stale_prefix = reply.reason is DeclineReason.PREFIX_GONE
+        # Several candidates of one plan can build on the same evicted prefix, which counts as one failure.
+        stale_again = stale_prefix and any(record.decline is reply.reason for record in state.records)
         # A previous router used the same attempt number on this worker. Retry there with the next number.
         duplicate = reply.reason is DeclineReason.DUPLICATE
         choice = _active_attempt(state).choice
@@ -374,7 +376,7 @@ class RouterMachine:
             Outcome.DECLINED,
             f"declined {reply.reason.name}{': ' + reply.detail if reply.detail else ''}",
             decline=reply.reason,
-            count_failure=not out_of_capacity,
+            count_failure=not (out_of_capacity or stale_again),
             out_of_capacity=out_of_capacity,
             drop_worker=not (stale_prefix or duplicate),
             avoid=not (stale_prefix or duplicate),

@@ -150,6 +150,7 @@ class Fleet:
         self._volume_owners: dict[str, str] = {}
         self._assigned: dict[AssignmentId, WorkerView] = {}
         self._planned: LRUCache[str, PlannedPrompt] = LRUCache(_MAX_PLANNED_PROMPTS)
+        self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_PLANNED_PROMPTS)
         self._bursts: dict[str, Burst] = {}  # oldest first
 
     def view(self, worker: str) -> WorkerView | None:
@@ -224,11 +225,20 @@ class Fleet:
         if view := self._process(removed.worker, removed.epoch):
             self._remove(view)
 
-    def invalidate_prefix(self, candidate: Candidate) -> None:
+    def invalidate_prefix(self, request_id: str, candidate: Candidate) -> None:
         """Drop a candidate's prefix from the index after its worker has declined with PREFIX_GONE."""
         if self._process(candidate.worker, candidate.epoch):
             tier = Tier.INFLIGHT if candidate.tier is Tier.INFLIGHT else Tier.GPU
             self.index.drop(candidate.worker, Gone(candidate.prefix_hash, tier))
+            self._stale_workers[request_id] = self.stale_workers(request_id) | {candidate.worker}
+
+    def stale_workers(self, request_id: str) -> frozenset[str]:
+        """Return the workers whose device pages a request must not count on, until one of its offers is accepted.
+
+        The index lists an evicted sequence at every page until the next heartbeat. Trying each shorter prefix in turn
+        would use up the request's attempts, and dropping them all would forget those that are still cached.
+        """
+        return self._stale_workers.get(request_id, frozenset())
 
     def account(self, feedback: LoadAssumed | OfferAccepted | LoadReleased | AttemptMeasured, now_ms: float) -> None:
         """Apply the router machine's feedback about one assignment."""
@@ -242,6 +252,7 @@ class Fleet:
         match feedback:
             case OfferAccepted():
                 self._planned.pop(assignment.request_id, None)
+                self._stale_workers.pop(assignment.request_id, None)
                 if assumed := view.assumed_loads.get(assignment):
                     assumed.accepted_ms = now_ms
             case AttemptMeasured():

@@ -107,6 +107,9 @@ class PrefixMatch:
         self.inflight: dict[str, list[Prefix]] = {}
         self.local_tokens: dict[str, int] = {}
         self._match_device_pages(fleet.index)
+        for worker in fleet.stale_workers(request.request_id):
+            self.gpu.pop(worker, None)
+            self.inflight.pop(worker, None)
         for stored in self.stored:
             for copies in stored.copies:
                 self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))

@@ -121,7 +121,7 @@ class RouterNode(SimulatedProcess):
                 self.fleet.observe_reply(worker, message, now)
                 if message.reason is DeclineReason.PREFIX_GONE and message.assignment in self._routes:
                     _, candidate = self._routes[message.assignment]
-                    self.fleet.invalidate_prefix(candidate)
+                    self.fleet.invalidate_prefix(message.assignment.request_id, candidate)
                 self.feed(events.ReplyReceived(worker, message))
             case Result():
                 self._cancel_tunnels.pop(message.assignment, None)

@@ -259,7 +259,7 @@ class Assignments:
             case OfferReply():
                 self._fleet.observe_reply(assignment.worker, message, now_ms())
                 if message.reason is DeclineReason.PREFIX_GONE and message.epoch == assignment.epoch:
-                    self._fleet.invalidate_prefix(assignment.candidate)
+                    self._fleet.invalidate_prefix(message.assignment.request_id, assignment.candidate)
                 outcome = "accepted" if message.accepted else message.reason.name.lower()
                 self._spans.finish_offer(message.assignment, outcome)
                 self._feed(ReplyReceived(assignment.worker, message))

@@ -83,6 +83,17 @@ def test_decline_skips_the_worker_unless_only_its_prefix_is_gone() -> None:
     ]
 
 
+def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    stale = [candidate_on(worker, tier, 4) for worker in "ab" for tier in (Tier.GPU, Tier.RAM, Tier.SSD)]
+    assert len(stale) >= driver.machine.knobs.max_attempts
+    driver.plan(*stale, candidate_on("a"))
+    for _ in stale:
+        driver.reply(False, DeclineReason.PREFIX_GONE)
+    assert driver.offer.candidate.tier is Tier.NONE
+
+
 @pytest.mark.parametrize("reason", [DeclineReason.PREFIX_GONE, DeclineReason.INSUFFICIENT_PAGES])
 def test_failed_partial_plan_is_followed_by_a_full_plan_before_queueing(reason: DeclineReason) -> None:
     driver = Driver()

@@ -88,9 +88,9 @@ def test_an_offered_prompt_is_assumed_to_be_in_flight(ending: str) -> None:
 def test_only_the_current_process_can_invalidate_its_prefix(tier: Tier) -> None:
     fleet = observe(Fleet(), heartbeat("w", epoch=2, resident=(Resident("p", 256, tier, "f"),)))
     candidate = replace(CANDIDATE, tier=tier, prefix_hash="p")
-    fleet.invalidate_prefix(candidate)
+    fleet.invalidate_prefix("r", candidate)
     assert fleet.index.holders("p") == {"w": {tier}}
-    fleet.invalidate_prefix(replace(candidate, epoch=2))
+    fleet.invalidate_prefix("r", replace(candidate, epoch=2))
     assert fleet.index.holders("p") == {}
 
 

@@ -81,6 +81,22 @@ async def test_evicted_prefix_triggers_a_lookup() -> None:
         assert (await stream.completed(2)).served.attempts == 2, "the missing prefix is not tried again"
 
 
+async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
+    async with running(None) as harness:
+        harness.catalog.publish(PROMPT[:512])
+        pages = [plan(root(FINGERPRINT, "00" * 32), PROMPT[:end]).nodes[-1] for end in range(16, 600, 16)]
+        harness.worker.resident = tuple(Resident(page.hash, page.end, Tier.GPU, FINGERPRINT) for page in pages)
+        await report_tier_costs(harness)
+        stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
+        (await harness.worker.next()).decline(DeclineReason.PREFIX_GONE)
+        job = await harness.worker.next()
+        assert job.offer.candidate.tier is Tier.OBJECT and job.offer.chain[0].chunk.start == 0
+        job.run()
+        await stream.completed(2)
+        # The first pages may still be cached, for example as a system prompt, so other requests can use them.
+        assert (await run_request(harness, PROMPT[:100])).offer.candidate.tier is Tier.GPU
+
+
 async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
     async with running(None) as harness:
         chain = plan(root(FINGERPRINT, "00" * 32), PROMPT[:-1])
