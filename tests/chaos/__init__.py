@@ -6,4 +6,6 @@
 - `faults`: injects each fault, heals it and times the recovery.
 - `checks`: examines the cluster after the last fault.
 - `report`: the figures and the verdict.
+
+Only `test_harness`, which starts no cluster, runs with the other tests.
 """

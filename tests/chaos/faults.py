@@ -23,7 +23,7 @@ _BUSY_GAUGES = {"worker": "decoding", "router": "pool_routes"}
 _SYMPTOMS = {
     "catalog": ("checkpoint_catalog_failed_total",),
     "etcd": ("checkpoint_catalog_failed_total",),
-    "minio": ("store_failed_total",),
+    "minio": ("store_retried_total",),
     "disk": ("local_cache_ssd_write_failures_total", "ssd_evicted_files_total"),
 }
 

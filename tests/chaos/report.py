@@ -9,9 +9,16 @@ from statistics import median
 
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
-from tests.chaos.schedule import KINDS
+from tests.chaos.schedule import KINDS, Kind
 
 MIN_COMPLETION = 0.995
+_MUST_SHOW = (
+    *(Kind(component, "SIGKILL") for component in ("worker", "router", "ingress", "etcd", "minio")),
+    *(Kind(component, "reset") for component in ("worker", "router")),
+    *(Kind("disk", action) for action in ("full", "vanished")),
+)
+# One fault can be masked by another. For example, nothing is uploaded to MinIO while etcd is down.
+_MIN_TRIES = 4
 
 
 @dataclass
@@ -64,10 +71,12 @@ class Report:
             yield f"only {self.completion:.2%} of the requests completed"
         if not self.restored_tokens:
             yield "no KV cache was restored"
-        effects = Counter()
-        for injection in self.injections:
-            effects[injection.fault.kind.component] += injection.moved + injection.symptoms
-        yield from (f"no {component} fault had a visible effect" for component, count in effects.items() if not count)
+        if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
+            yield "no stream was resumed on another worker"
+        for kind in _MUST_SHOW:
+            effects = [item.moved + item.symptoms for item in self.injections if item.fault.kind == kind]
+            if len(effects) >= _MIN_TRIES and not any(effects):
+                yield f"{kind} had no visible effect in {len(effects)} tries"
 
     def markdown(self) -> str:
         outcomes = self.outcomes

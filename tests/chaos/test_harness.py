@@ -1,0 +1,50 @@
+"""The schedule is repeatable, and the verdict rejects both bad runs and runs that prove nothing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from tests.chaos.faults import Injection
+from tests.chaos.load import Outcome, Stream
+from tests.chaos.report import Report
+from tests.chaos.schedule import KINDS, Fault, Kind, make_schedule
+
+ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
+PLAIN = Stream([2], 2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
+RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
+KILL = Injection(Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9)
+GOOD = Report([RESUMED] * 199, [KILL])
+
+
+def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
+    schedule = make_schedule(1, 5, 180)
+    assert schedule == make_schedule(1, 5, 180) != make_schedule(2, 5, 180)
+    assert Counter(fault.kind for fault in schedule) == dict.fromkeys(KINDS, 5)
+    assert 890 < schedule[-1].at_s < 900
+
+
+def test_one_failure_in_200_passes_and_quarantined_requests_are_counted_apart() -> None:
+    report = GOOD + Report([replace(PLAIN, outcome=outcome) for outcome in (Outcome.FAILED, Outcome.QUARANTINED)])
+    assert not list(report.failures())
+    assert "innocent: 1" in report.markdown()
+    assert "| worker SIGKILL | 1 | 1 |  | 2.0 / 2.0 | 9.0 / 9.0 |" in report.markdown()
+
+
+@pytest.mark.parametrize(
+    ("report", "reason"),
+    [
+        (GOOD + Report([replace(PLAIN, outcome=Outcome.FAILED)] * 2), "only 99.00%"),
+        (GOOD + Report([replace(PLAIN, outcome=Outcome.HUNG)]), "hung"),
+        (GOOD + Report([replace(PLAIN, output=[7])]), "got 1 tokens"),
+        (GOOD + Report(problems=["a leak"]), "a leak"),
+        (GOOD + Report([], [Injection(Fault(0, Kind("disk", "full"), "disk-0", 5), 0, [])] * 5), "no visible effect"),
+        (Report([PLAIN], [KILL]), "no KV cache was restored"),
+        (Report([RESUMED], [replace(KILL, streams=[PLAIN])]), "no stream was resumed"),
+    ],
+)
+def test_a_run_fails(report: Report, reason: str) -> None:
+    (failure,) = report.failures()
+    assert reason in failure
