@@ -104,6 +104,8 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
             tasks.create_task(load.run())
             await injector.run(schedule)
             load.stop()
+        for injection in injector.injections:
+            injection.measure_pause(injector.injections)
         report = Report(list(load.streams), injector.injections, injector.problems)
         log.announce("checking checkpoints, leaks and stored chunks")
         report.problems += await checks.checkpoints(cluster, load)

@@ -44,6 +44,7 @@ class Injection:
     streams: list[Stream]
     recovery_s: float | None = None
     symptoms: int = 0
+    pause_s: float | None = None
 
     @property
     def moved(self) -> int:
@@ -57,10 +58,16 @@ class Injection:
                 return sum(stream.outcome is Outcome.RETRIED for stream in self.streams)
         return 0
 
-    @property
-    def pause_s(self) -> float:
-        """The longest wait for a token among `streams`."""
-        return max((stream.longest_pause_s(self.started) for stream in self.streams), default=0.0)
+    def measure_pause(self, injections: Sequence[Injection]) -> None:
+        """Set `pause_s` to the longest wait for a token among the streams that no other fault may have frozen."""
+        others = [other for other in injections if other is not self]
+        streams = [stream for stream in self.streams if not any(other.may_freeze(stream) for other in others)]
+        self.pause_s = max((stream.longest_pause_s(self.started) for stream in streams), default=None)
+
+    def may_freeze(self, stream: Stream) -> bool:
+        component, action = self.fault.kind
+        overlaps = self.started < stream.times[-1] and stream.times[0] < self.started + self.fault.duration_s
+        return overlaps and action == "SIGSTOP" and component in ("worker", "router", "ingress")
 
 
 class Injector:

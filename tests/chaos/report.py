@@ -105,7 +105,7 @@ class Report:
         for kind in KINDS:
             if group := [injection for injection in self.injections if injection.fault.kind == kind]:
                 moved, symptoms = sum(item.moved for item in group), sum(item.symptoms for item in group)
-                pause = _median_and_max([item.pause_s for item in group if item.streams])
+                pause = _median_and_max([item.pause_s for item in group if item.pause_s is not None])
                 recovery = _median_and_max([item.recovery_s for item in group if item.recovery_s is not None])
                 yield f"| {kind} | {len(group)} | {moved or ''} | {symptoms or ''} | {pause} | {recovery} |"
 

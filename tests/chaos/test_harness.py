@@ -15,7 +15,9 @@ from tests.chaos.schedule import KINDS, Fault, Kind, make_schedule
 ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
 PLAIN = Stream([2], 2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
 RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
-KILL = Injection(Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9)
+KILL = Injection(
+    Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9, pause_s=2
+)
 GOOD = Report([RESUMED] * 199, [KILL])
 
 
@@ -31,6 +33,15 @@ def test_one_failure_in_200_passes_and_quarantined_requests_are_counted_apart() 
     assert not list(report.failures())
     assert "innocent: 1" in report.markdown()
     assert "| worker SIGKILL | 1 | 1 |  | 2.0 / 2.0 | 9.0 / 9.0 |" in report.markdown()
+
+
+def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
+    kill = replace(KILL, pause_s=None)
+    freeze = Injection(Fault(0, Kind("router", "SIGSTOP"), "router-0", 10), 4.0, [])
+    kill.measure_pause([kill, replace(freeze, started=6.0)])
+    assert kill.pause_s == 2
+    kill.measure_pause([kill, freeze])
+    assert kill.pause_s is None
 
 
 @pytest.mark.parametrize(
