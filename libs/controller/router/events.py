@@ -116,6 +116,14 @@ class CapacityFreed:
     slots: int = 1
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerConnected:
+    """A worker process sent a heartbeat with a full snapshot, as it does after every reconnect."""
+
+    worker: str
+    epoch: int
+
+
 RouterEvent = (
     Submitted
     | Planned
@@ -123,6 +131,7 @@ RouterEvent = (
     | DeltaReceived
     | ResultReceived
     | WorkerUnavailable
+    | WorkerConnected
     | RouteDropped
     | OfferTimedOut
     | HoldExpired

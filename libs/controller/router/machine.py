@@ -36,6 +36,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from enum import StrEnum
 
+from cachetools import LRUCache
+
 from libs.controller.discovery import Loss, WorkerUnavailable
 from libs.controller.errors import ControllerBugError
 from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
@@ -91,10 +93,11 @@ from libs.controller.router.events import (
     RouteDropped,
     RouterEvent,
     Submitted,
+    WorkerConnected,
 )
 from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
 from libs.controller.router.offer_windows import OfferWindows
-from libs.controller.router.quarantine import PromptQuarantine, prompt_hash
+from libs.controller.router.quarantine import PresumedCrash, PromptQuarantine, prompt_hash
 from libs.controller.router.state import Attempt, Phase, RequestState
 from libs.controller.routing.bursts import PrefixHolds
 from libs.controller.routing.plan import HeldPrefix, Hold, ObstacleKind
@@ -176,6 +179,7 @@ UNANSWERED_LOSS_WEIGHT = 0.5
 
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
+_MAX_PRESUMED_CRASHES = 256
 
 
 class RouterMachine:
@@ -199,6 +203,7 @@ class RouterMachine:
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         # Recently dropped routes as (time, request, loss weight); see `_remember_dropped_route`.
         self._dropped_routes: dict[Process, list[tuple[float, RequestState, float]]] = {}
+        self._presumed_crashes: LRUCache[Process, PresumedCrash] = LRUCache(_MAX_PRESUMED_CRASHES)
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
@@ -266,6 +271,8 @@ class RouterMachine:
                 self._on_hold_expired(event)
             case PrefixesReported():
                 self._on_prefixes_reported(event)
+            case WorkerConnected():
+                self._on_worker_connected(event)
             case WorkerUnavailable():
                 self._on_worker_unavailable(event)
             case RouteDropped():
@@ -549,6 +556,10 @@ class RouterMachine:
                 state.weighted_losses += weight
             for prompt, weight in prompt_weights.items():
                 self._quarantine.record_crash(prompt, self._now, weight)
+            # Silence always counts, because a prompt can also stall a worker without killing it.
+            if weights and event.loss is Loss.PROCESS:
+                requests = {(state.request.request_id, state.arrival): weight for state, weight in weights.values()}
+                self._presumed_crashes[process] = PresumedCrash(requests, prompt_weights)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
         for state in affected:
             if not self._begin_or_fence(state, trigger, event):
@@ -560,6 +571,18 @@ class RouterMachine:
         if lost:
             for state, _ in dropped:
                 self._enforce_loss_limit(state, event)
+
+    def _on_worker_connected(self, event: WorkerConnected) -> None:
+        """If this process was presumed to have crashed, only its connections broke, so take the count back."""
+        crash = self._presumed_crashes.pop((event.worker, event.epoch), None)
+        if crash is None:
+            return
+        for (request_id, arrival), weight in crash.requests.items():
+            if (state := self._requests.get(request_id)) and state.arrival == arrival:
+                state.worker_losses -= 1
+                state.weighted_losses -= weight
+        for prompt, weight in crash.prompts.items():
+            self._quarantine.retract_crash(prompt, weight)
 
     def _enforce_loss_limit(self, state: RequestState, event: WorkerUnavailable) -> None:
         """Fail a request that has moved to another worker, if this late crash report exhausts its loss limit."""

@@ -7,6 +7,7 @@ A prompt is identified by a hash of all its tokens, so other prompts that share 
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 
 from blake3 import blake3
 
@@ -20,6 +21,14 @@ def prompt_hash(request: GenerationRequest) -> str:
     hasher = blake3(len(model).to_bytes(4, "little") + model)
     hasher.update(struct.pack(f"<{len(prompt)}I", *prompt))
     return hasher.hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class PresumedCrash:
+    """The weights that were counted when a worker's last tunnel broke, which a connection reset also causes."""
+
+    requests: dict[tuple[str, int], float]  # By request id and arrival number.
+    prompts: dict[str, float]  # By prompt hash.
 
 
 class PromptQuarantine:
@@ -45,6 +54,11 @@ class PromptQuarantine:
         self._crashes[prompt] = (count + weight, now_ms)
         while len(self._crashes) > self._max_entries:
             del self._crashes[next(iter(self._crashes))]
+
+    def retract_crash(self, prompt: str, weight: float) -> None:
+        """Undo `record_crash`, because the worker turned out to be alive."""
+        if entry := self._crashes.get(prompt):
+            self._crashes[prompt] = (max(0.0, entry[0] - weight), entry[1])
 
     def remaining_ms(self, prompt: str, now_ms: float) -> float:
         """Return the remaining quarantine time, or 0 if the prompt may run."""

@@ -170,6 +170,8 @@ class RouterNode(SimulatedProcess):
                     self.send(effect.tunnel, SnapshotRequest())
                 case discovery.HeartbeatAccepted(heartbeat):
                     self.fleet.observe(effect, self.env.queue.now)
+                    if heartbeat.snapshot:
+                        self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
                     if prefixes := updated_prefixes(heartbeat, self.machine.awaited_prefixes):
                         self.feed(events.PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
                     if self.machine.waiting and not heartbeat.draining:

@@ -29,7 +29,7 @@ from libs.controller.discovery import (
 from libs.controller.errors import WireError
 from libs.controller.knobs import DiscoveryKnobs
 from libs.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from libs.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent
+from libs.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent, WorkerConnected
 from libs.controller.router.machine import RouterMachine
 from libs.controller.routing.bursts import updated_prefixes
 from libs.controller.routing.fleet import Fleet
@@ -167,6 +167,8 @@ class WorkerMonitor:
         heartbeat = accepted.heartbeat
         self._reported_lost_epochs.pop(heartbeat.worker, None)
         self.fleet.observe(accepted, now_ms())
+        if heartbeat.snapshot:
+            self._feed(WorkerConnected(heartbeat.worker, heartbeat.epoch))
         if prefixes := updated_prefixes(heartbeat, self._machine.awaited_prefixes):
             self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))

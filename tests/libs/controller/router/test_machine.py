@@ -649,3 +649,17 @@ def test_queued_request_fails_when_its_prompt_is_quarantined() -> None:
         driver.lose()
     final = driver.last(effects.Deliver).delivery
     assert isinstance(final, ErrorDelivery) and final.request_id == "same prompt" and "quarantined" in final.message
+
+
+@pytest.mark.parametrize(
+    ("loss", "epoch", "survives"), [(Loss.PROCESS, 1, True), (Loss.PROCESS, 2, False), (Loss.SILENCE, 1, False)]
+)
+def test_only_a_reconnect_of_the_same_process_retracts_a_crash(loss: Loss, epoch: int, survives: bool) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    for worker in "ab":
+        driver.plan(candidate_on(worker))
+        driver.reply()
+        driver.lose(loss)
+        driver.feed(events.WorkerConnected(worker, epoch))
+    assert driver.machine.phase("r") is (Phase.PLANNING if survives else Phase.DONE)

@@ -45,6 +45,22 @@ async def test_crash_and_slow_restart_is_reported_once() -> None:
         assert monitor.losses == {"process": 1}
 
 
+async def test_connection_resets_of_a_surviving_worker_are_not_crashes() -> None:
+    async with running(None) as harness:
+        stream = await harness.ingress.submit(request(8, 6))
+        for resets in (1, 2, 3):
+            job = await harness.worker.next()
+            job.accept()
+            job.delta(1)
+            await stream.until(resets)
+            await harness.worker.kill()
+            await harness.wait_for_heartbeats()
+            assert harness.router.monitor.losses == {"process": resets}
+            await harness.worker.start()  # The epoch stays the same.
+        (await harness.worker.next()).run()
+        await stream.completed(6)
+
+
 async def test_each_outage_of_one_process_is_reported() -> None:
     async with running(None) as harness:
         for outages in (1, 2):
