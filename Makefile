@@ -123,8 +123,9 @@ chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a
 bench: setup $(if $(filter vllm_engine,$(NAME)),$(VLLM_CPU))  ## Run one benchmark (NAME=...); without NAME, list them.
 	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")
 
-k8s-check: setup  ## Render and validate the Kubernetes manifests.
+k8s-check: setup  ## Check the Kubernetes manifests, and apply them to a temporary API server.
 	@$(BIN)/python -m k8s.check
+	@$(BIN)/python -m pytest tests/k8s/test_api_server.py -k creates_its_pods
 
 lint: setup  ## Check style, types, imports and protos.
 	@$(BIN)/ruff check .

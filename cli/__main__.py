@@ -22,6 +22,7 @@ from cli.embedded.cluster import ClusterSpec, EngineName
 from cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
 from cli.embedded.vllm import interpreter_problem
 from cli.keys.app import app as key_commands
+from cli.secrets.command import secrets as secrets_command
 from cli.sim.app import app as sim_commands
 from cli.top.command import top as top_command
 from services.ingress.tenants import keys_file
@@ -33,6 +34,7 @@ app = typer.Typer(
     help="Serve open-weight language models behind an OpenAI-compatible API, with a KV cache that outlives workers.",
 )
 
+app.command("secrets")(secrets_command)
 app.add_typer(key_commands, name="keys")
 app.add_typer(cache_commands, name="cache")
 app.add_typer(decision_commands, name="decisions")

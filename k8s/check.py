@@ -1,7 +1,7 @@
 """Validate the Kubernetes base and every overlay without a cluster. Run it as `python -m k8s.check`.
 
-Each folder is rendered with kustomize, validated strictly against the Kubernetes schemas, and then checked with the
-cross-object rules in `rules.py`.
+Each folder is rendered with kustomize and checked with the cross-object rules in `rules.py`. Schemas and Pod Security
+are left to a real API server, in tests/k8s/test_api_server.py.
 """
 
 import subprocess
@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate
 import yaml
 
 from cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
-from k8s.rules import find_problems, object_name
+from k8s.rules import find_problems
 
 ROOT = Path(__file__).resolve().parent.parent
 _RENDER_TIMEOUT_S = 60.0
@@ -45,29 +44,13 @@ def render(folder: Path) -> list[dict[str, Any]]:
     return [manifest for manifest in yaml.load_all(result.stdout, Loader=loader) if manifest]
 
 
-def schema_problems(objects: list[dict[str, Any]]) -> list[str]:
-    """Validate manifests against the newest Kubernetes schemas available. Unknown fields are errors."""
-    messages = []
-    version = kubernetes_validate.latest_version()
-    for manifest in objects:
-        try:
-            kubernetes_validate.validate(manifest, version, strict=True)
-        except kubernetes_validate.ValidationError as error:
-            messages.append(f"{object_name(manifest)}: {'.'.join(map(str, error.path))}: {error.message}")
-        except kubernetes_validate.SchemaNotFoundError as error:
-            messages.append(f"{object_name(manifest)}: {error.message}")
-    return messages
-
-
 def check(folder: Path) -> tuple[int, list[str]]:
     """Return the number of objects in a kustomize folder, and their problems."""
     try:
         objects = render(folder)
     except RenderError as error:
         return 0, [str(error)]
-    schema_errors = schema_problems(objects)
-    # The rules assume valid manifests, so they run only if the schemas pass.
-    return len(objects), schema_errors or find_problems(objects)
+    return len(objects), find_problems(objects)
 
 
 def main() -> int:

@@ -1,6 +1,6 @@
 """Check that rendered Kubernetes manifests are consistent with each other and with the services' settings.
 
-These are the mistakes that schema validation cannot find. Each rule in `RULES` receives all objects of one overlay
+These are the mistakes that the API server accepts. Each rule in `RULES` receives all objects of one overlay
 and yields a one-line message per problem.
 """
 
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from libs.models.reference import HubModel
 from libs.service.settings import SERVICES, ServiceSettings, SettingsError, load
 
 Object = dict[str, Any]
@@ -20,10 +21,12 @@ Problems = Iterator[str]
 WORKLOADS = ("Deployment", "StatefulSet", "DaemonSet", "Job")
 PROVIDED_SECRETS = {
     "segue-tenant": {"tenant-secret"},
-    "segue-s3": {"access-key", "secret-key"},
     "segue-keys": {"keys.toml"},
+    "segue-hub": {"token"},
+    **{f"segue-{user}-s3": {"access-key", "secret-key"} for user in ("root", "catalog", "worker")},
+    **{f"segue-{name}-tls": {"tls.crt", "tls.key", "ca.crt"} for name in (*SERVICES, "etcd", "etcd-client", "minio")},
 }
-"""The Secrets, with their keys, that the operator creates by hand (docs/deploy.md)."""
+"""The Secrets, with their keys, that come from `segue secrets`, cert-manager or the operator (docs/deploy.md)."""
 
 _SECRET_PLACEHOLDER = "0" * 64
 _FIELD_PLACEHOLDERS = {"status.podIP": "10.0.0.1", "metadata.name": "pod-0"}
@@ -86,29 +89,17 @@ def object_name(manifest: Object) -> str:
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
 
 
-def check_unique_names(rendering: Rendering) -> Problems:
-    """Names must be unique, because kubectl silently overwrites a duplicate."""
-    seen = set()
-    for manifest in rendering.objects:
-        if object_name(manifest) in seen:
-            yield f"{object_name(manifest)}: duplicate name"
-        seen.add(object_name(manifest))
-
-
 def check_selectors(rendering: Rendering) -> Problems:
-    """A workload must select its own pods, a Service exactly one workload, and a disruption budget at least one."""
+    """A spread constraint must select its own pods, a Service one component, and a disruption budget at least one."""
     for pod in rendering.pods:
-        selector = pod.workload["spec"].get("selector", {}).get("matchLabels", {})
-        if not selector.items() <= pod.labels.items():
-            yield f"{pod.name}: selector {selector} does not match its own pod labels {dict(pod.labels)}"
         for spread in pod.spec.get("topologySpreadConstraints", []):
             if not spread["labelSelector"]["matchLabels"].items() <= pod.labels.items():
                 yield f"{pod.name}: a topology spread constraint does not select its own pods"
     for service in rendering.of_kind("Service"):
         matched = rendering.selected(service["spec"].get("selector", {}))
-        if len(matched) != 1:
+        if len({pod.labels.get("app.kubernetes.io/name") for pod in matched}) != 1:
             names = ", ".join(pod.name for pod in matched) or "nothing"
-            yield f"{object_name(service)}: its selector matches {names}, not one workload"
+            yield f"{object_name(service)}: its selector matches {names}, not one component"
     for budget in rendering.of_kind("PodDisruptionBudget"):
         if not rendering.selected(budget["spec"]["selector"]["matchLabels"]):
             yield f"{object_name(budget)}: its selector matches nothing"
@@ -132,10 +123,8 @@ def check_service_ports(rendering: Rendering) -> Problems:
 
 
 def check_references(rendering: Rendering) -> Problems:
-    """Every referenced ConfigMap, Secret, volume, volume claim and headless Service must exist."""
+    """Every referenced ConfigMap, Secret, volume claim and headless Service must exist."""
     for pod in rendering.pods:
-        claims = {claim["metadata"]["name"] for claim in pod.workload["spec"].get("volumeClaimTemplates", [])}
-        volumes = {volume["name"] for volume in pod.spec.get("volumes", [])}
         for volume in pod.spec.get("volumes", []):
             if "persistentVolumeClaim" in volume:
                 yield from _must_exist(
@@ -146,9 +135,6 @@ def check_references(rendering: Rendering) -> Problems:
             if "secret" in volume:
                 yield from _must_have_key(rendering, pod, "Secret", volume["secret"]["secretName"], None)
         for container in pod.all_containers:
-            for mount in container.get("volumeMounts", []):
-                if mount["name"] not in volumes | claims:
-                    yield f"{pod.name}: {container['name']} mounts {mount['name']!r}, which is not a volume of the pod"
             for source in container.get("envFrom", []):
                 if "configMapRef" in source:
                     yield from _must_exist(rendering, pod, "ConfigMap", source["configMapRef"]["name"])
@@ -193,59 +179,36 @@ def _must_have_key(rendering: Rendering, pod: Pod, kind: str, name: str, key: st
 
 
 def check_probes(rendering: Rendering) -> Problems:
-    """Long-running containers need all three probes. Liveness must tolerate a stall and not depend on readiness."""
+    """Servers need all three probes. Liveness must tolerate a stall and not depend on readiness."""
     for pod in rendering.pods:
-        if pod.workload["kind"] == "Job":
-            continue
-        for container in pod.containers:
+        for container in filter(_ports, pod.containers):
             location = f"{pod.name}: {container['name']}"
             for kind in _PROBES:
-                if kind not in container:
-                    yield f"{location} has no {kind}"
-                    continue
-                yield from _check_probe_port(location, kind, container[kind], container)
+                probe = container.get(kind, {})
+                handler = probe.get("httpGet") or probe.get("tcpSocket")
+                if handler is None:  # A gRPC probe cannot use TLS.
+                    yield f"{location} has no {kind} over HTTP or TCP"
+                elif handler["port"] not in _named_ports(container):
+                    yield f"{location}: {kind} uses port {handler['port']!r}, which is not the name of a container port"
             liveness = container.get("livenessProbe", {})
             tolerance_s = liveness.get("periodSeconds", 10) * liveness.get("failureThreshold", 3)
-            if liveness and tolerance_s < _MIN_LIVENESS_TOLERANCE_S:
+            if tolerance_s < _MIN_LIVENESS_TOLERANCE_S:
                 yield f"{location}: liveness fails after {tolerance_s} s: a short stall would restart it"
-            if "grpc" in liveness or liveness.get("httpGet", {}).get("path") == "/readyz":
+            if liveness.get("httpGet", {}).get("path") == "/readyz":
                 yield f"{location}: liveness checks readiness: an unavailable dependency would restart it"
 
 
-def _check_probe_port(location: str, kind: str, probe: Object, container: Object) -> Problems:
-    named = _named_ports(container)
-    if "grpc" in probe:  # gRPC probes accept only port numbers.
-        if probe["grpc"]["port"] not in named.values():
-            yield f"{location}: {kind} uses port {probe['grpc']['port']}, which is not a named container port"
-        return
-    port = next((probe[handler]["port"] for handler in ("httpGet", "tcpSocket") if handler in probe), None)
-    if port is not None and port not in named:
-        yield f"{location}: {kind} uses port {port!r}, which is not the name of a container port"
-
-
 def check_hardening(rendering: Rendering) -> Problems:
-    """Pods must meet the `restricted` security standard, with a read-only root, resource limits and pinned images."""
+    """Beyond Pod Security `restricted`, pods need a read-only root, resource limits and pinned images."""
     for pod in rendering.pods:
-        security = pod.spec.get("securityContext", {})
-        if security.get("runAsNonRoot") is not True or security.get("runAsUser", 0) == 0:
-            yield f"{pod.name}: may run as root"
-        if security.get("seccompProfile", {}).get("type") != "RuntimeDefault":
-            yield f"{pod.name}: has no seccomp profile"
         if pod.spec.get("automountServiceAccountToken") is not False:
             yield f"{pod.name}: mounts a service account token that it does not need"
         if pod.spec.get("enableServiceLinks") is not False:
             yield f"{pod.name}: gets service links, which may look like settings"
         for container in pod.all_containers:
             location = f"{pod.name}: {container['name']}"
-            context = container.get("securityContext", {})
-            if context.get("allowPrivilegeEscalation") is not False:
-                yield f"{location} may gain privileges"
-            if context.get("readOnlyRootFilesystem") is not True:
+            if container.get("securityContext", {}).get("readOnlyRootFilesystem") is not True:
                 yield f"{location} may write to its root file system"
-            if context.get("capabilities", {}).get("drop") != ["ALL"]:
-                yield f"{location} keeps capabilities"
-            if context.get("runAsUser", 1) == 0 or context.get("privileged"):
-                yield f"{location} may run as root"
             for part in ("requests", "limits"):
                 for resource in ("cpu", "memory"):
                     if resource not in container.get("resources", {}).get(part, {}):
@@ -258,7 +221,7 @@ def check_settings(rendering: Rendering) -> Problems:
     """`SEGUE_*` variables must be valid settings that agree with the ports, Services and grace periods."""
     for pod in rendering.pods:
         for container in pod.all_containers:
-            variables, unresolved = _environment(rendering, container)
+            variables, unresolved = environment(rendering, container)
             yield from (f"{pod.name}: {container['name']}: {problem}" for problem in unresolved)
             yield from (f"{pod.name}: {problem}" for problem in _check_variable_names(variables))
             yield from (f"{pod.name}: {problem}" for problem in _check_service_addresses(rendering, variables))
@@ -266,7 +229,7 @@ def check_settings(rendering: Rendering) -> Problems:
                 yield from _check_service_settings(pod, container, variables)
 
 
-def _environment(rendering: Rendering, container: Object) -> tuple[dict[str, str], list[str]]:
+def environment(rendering: Rendering, container: Object) -> tuple[dict[str, str], list[str]]:
     """Build the environment as the kubelet would, with placeholders for secrets. Also return unresolved references."""
     variables: dict[str, str] = {}
     unresolved: list[str] = []
@@ -335,6 +298,8 @@ def _check_service_settings(pod: Pod, container: Object, variables: Mapping[str,
     except SettingsError as error:
         yield from (f"{pod.name}: {problem}" for problem in error.problems)
         return
+    if (model := HubModel.parse(getattr(loaded, "model", ""))) and not model.is_pinned:
+        yield f"{pod.name}: model {model} lacks @COMMIT, so pods may download different revisions"
     ports = _named_ports(container)
     for setting, names in (("listen", ("grpc", "http")), ("metrics_listen", ("metrics",))):
         host, _, port = str(getattr(loaded, setting)).rpartition(":")
@@ -357,7 +322,6 @@ def _ports(container: Object) -> set[str | int]:
 
 
 RULES: tuple[Callable[[Rendering], Problems], ...] = (
-    check_unique_names,
     check_selectors,
     check_service_ports,
     check_references,

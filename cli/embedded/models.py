@@ -33,12 +33,12 @@ def default_cache() -> Path:
 
 
 def served_name(model: str) -> str:
-    """Return a model's name in the API: a hub id or built-in name unchanged, or a path's name without `.gguf`."""
+    """Return a model's name in the API: a hub id without its revision, or a path's name without `.gguf`."""
     if "/" in model or model.endswith(".gguf"):
         path = Path(model).expanduser()
         if path.exists() or model.startswith((".", "~", "/")):
             return path.resolve().name.removesuffix(".gguf")
-    return model
+    return model.partition("@")[0]
 
 
 async def prepare(model: str, cache: Path, progress: Progress, engine: str = "native") -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import secrets
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from cli.connection import Json, fail
-from cli.keys.editor import edit
+from cli.keys.editor import edit, generate_key
 from cli.output import print_json
 from services.ingress.tenants.keys_file import (
     DIGEST_PREFIX,
@@ -42,7 +41,7 @@ TenantId = Annotated[str, typer.Argument(metavar="TENANT", help="The tenant's id
 @app.command()
 def create(tenant: TenantId, file: File = _DEFAULT_FILE) -> None:
     """Create a key for a new or existing tenant, and print it. Only its digest is stored."""
-    key = f"sk-segue-{secrets.token_hex(24)}"
+    key = generate_key()
     with _reporting_errors(file):
         is_new_file = not file.exists()
         with edit(file, create=True) as draft:

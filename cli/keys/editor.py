@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import secrets
 import tempfile
 from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
@@ -23,6 +24,11 @@ class Draft:
 
     keys: dict[str, str]
     limits: dict[str, Limits]
+
+
+def generate_key() -> str:
+    """Return a new API key."""
+    return f"sk-segue-{secrets.token_hex(24)}"
 
 
 @contextmanager

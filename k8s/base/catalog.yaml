@@ -20,6 +20,7 @@ spec:
     spec:
       # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 75
+      serviceAccountName: segue-catalog
       automountServiceAccountToken: false
       # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
@@ -50,16 +51,19 @@ spec:
             - configMapRef:
                 name: segue-settings
           env:
+            # Without this Secret, the AWS credential chain applies, including the ServiceAccount's web identity.
             - name: SEGUE_CATALOG_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
-                  name: segue-s3
+                  name: segue-catalog-s3
                   key: access-key
+                  optional: true
             - name: SEGUE_CATALOG_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
-                  name: segue-s3
+                  name: segue-catalog-s3
                   key: secret-key
+                  optional: true
           resources:
             requests:
               cpu: 250m
@@ -67,16 +71,18 @@ spec:
             limits:
               cpu: 1
               memory: 512Mi
-          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # gRPC probes cannot use TLS. Liveness checks only that the event loop responds, so that an unavailable
           # dependency does not get this pod restarted.
           startupProbe:
-            grpc:
-              port: 7000
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 2
             failureThreshold: 90
           readinessProbe:
-            grpc:
-              port: 7000
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -93,9 +99,24 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
+            # A subPath mount would not receive updates of a Secret.
+            - name: tls
+              mountPath: /etc/segue/tls
+              readOnly: true
+            - name: etcd-tls
+              mountPath: /etc/segue/etcd
+              readOnly: true
             - name: tmp
               mountPath: /tmp
       volumes:
+        - name: tls
+          secret:
+            secretName: segue-catalog-tls
+            defaultMode: 0440
+        - name: etcd-tls
+          secret:
+            secretName: segue-etcd-client-tls
+            defaultMode: 0440
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi
@@ -113,7 +134,7 @@ spec:
     - name: grpc
       port: 7000
       targetPort: grpc
-      appProtocol: kubernetes.io/h2c
+      appProtocol: tls
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -122,7 +143,13 @@ metadata:
   labels:
     app.kubernetes.io/name: segue-catalog
 spec:
-  minAvailable: 1
+  maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-catalog
+---
+# Bind a cloud role for the bucket to this account. It has no permissions in Kubernetes.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: segue-catalog

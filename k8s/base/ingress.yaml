@@ -7,6 +7,8 @@ metadata:
     app.kubernetes.io/name: segue-ingress
 spec:
   replicas: 2
+  # The first rollout waits for a worker to download and load its model.
+  progressDeadlineSeconds: 2400
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-ingress
@@ -38,39 +40,6 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: segue-ingress
-      initContainers:
-        # Wait, instead of crash-looping, until a worker has downloaded the model to the shared volume.
-        - name: await-tokenizer
-          image: segue-ingress:0.0.1
-          envFrom:
-            - configMapRef:
-                name: segue-settings
-          command:
-            - sh
-            - -ec
-            - |
-              for pair in $(echo "$SEGUE_INGRESS_MODELS" | tr ',' ' '); do
-                until [ -s "${pair#*=}/tokenizer.json" ]; do
-                  echo "waiting for ${pair#*=}/tokenizer.json"
-                  sleep 5
-                done
-              done
-          resources:
-            requests:
-              cpu: 10m
-              memory: 16Mi
-            limits:
-              cpu: 100m
-              memory: 64Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          volumeMounts:
-            - name: models
-              mountPath: /models
-              readOnly: true
       containers:
         - name: ingress
           image: segue-ingress:0.0.1
@@ -83,6 +52,15 @@ spec:
             - configMapRef:
                 name: segue-settings
           env:
+            # The tokenizer comes from the same revision as the workers' weights.
+            - name: SEGUE_INGRESS_MODELS
+              value: $(SEGUE_WORKER_SERVED_MODEL_NAME)=$(SEGUE_WORKER_MODEL)
+            - name: HF_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  name: segue-hub
+                  key: token
+                  optional: true
             - name: SEGUE_TENANT_SECRET
               valueFrom:
                 secretKeyRef:
@@ -105,7 +83,7 @@ spec:
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -122,27 +100,28 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
+            # A subPath mount would not receive updates of a Secret.
+            - name: tls
+              mountPath: /etc/segue/tls
+              readOnly: true
             - name: tmp
               mountPath: /tmp
-            - name: models
-              mountPath: /models
-              readOnly: true
-            # A subPath mount would not receive updates of the Secret.
             - name: keys
               mountPath: /etc/segue/keys
               readOnly: true
       volumes:
-        # Used if SEGUE_INGRESS_KEYS_FILE is set (docs/api/tenants.md).
+        - name: tls
+          secret:
+            secretName: segue-ingress-tls
+            defaultMode: 0440
         - name: keys
           secret:
             secretName: segue-keys
-            optional: true
+            defaultMode: 0440
+        # This is HOME, so the tokenizer is downloaded here.
         - name: tmp
           emptyDir:
-            sizeLimit: 64Mi
-        - name: models
-          persistentVolumeClaim:
-            claimName: segue-models
+            sizeLimit: 512Mi
 ---
 apiVersion: v1
 kind: Service
@@ -165,7 +144,7 @@ metadata:
   labels:
     app.kubernetes.io/name: segue-ingress
 spec:
-  minAvailable: 1
+  maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-ingress

@@ -1,4 +1,4 @@
-# Segue's four services. You provide etcd, an S3 store and two Secrets; see docs/deploy.md.
+# Segue's four services. An overlay adds etcd and an S3 store, and the NetworkPolicies to reach them; see docs/deploy.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: segue
@@ -7,11 +7,12 @@ labels:
       app.kubernetes.io/part-of: segue
     includeTemplates: true
 resources:
+  - namespace.yaml
   - catalog.yaml
   - router.yaml
   - ingress.yaml
   - worker.yaml
-  - models.yaml
+  - network-policies.yaml
 configMapGenerator:
   # Its name gets a hash of its content, so that a changed setting rolls the pods.
   - name: segue-settings

@@ -7,6 +7,8 @@ metadata:
     app.kubernetes.io/name: segue-router
 spec:
   replicas: 2
+  # The first rollout waits for a worker to download and load its model.
+  progressDeadlineSeconds: 2400
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-router
@@ -56,7 +58,7 @@ spec:
             limits:
               cpu: 2
               memory: 1Gi
-          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # gRPC probes cannot use TLS. Liveness checks only that the event loop responds, so that an unavailable
           # dependency does not get this pod restarted.
           # The startup probe also uses /healthz, because a router is not ready until a worker has loaded its model.
           startupProbe:
@@ -66,8 +68,9 @@ spec:
             periodSeconds: 2
             failureThreshold: 90
           readinessProbe:
-            grpc:
-              port: 7000
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -84,9 +87,17 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
+            # A subPath mount would not receive updates of a Secret.
+            - name: tls
+              mountPath: /etc/segue/tls
+              readOnly: true
             - name: tmp
               mountPath: /tmp
       volumes:
+        - name: tls
+          secret:
+            secretName: segue-router-tls
+            defaultMode: 0440
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi
@@ -108,7 +119,7 @@ spec:
     - name: grpc
       port: 7000
       targetPort: grpc
-      appProtocol: kubernetes.io/h2c
+      appProtocol: tls
 ---
 # A single address for debugging with grpcurl or `segue top`.
 apiVersion: v1
@@ -124,7 +135,7 @@ spec:
     - name: grpc
       port: 7000
       targetPort: grpc
-      appProtocol: kubernetes.io/h2c
+      appProtocol: tls
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -133,7 +144,7 @@ metadata:
   labels:
     app.kubernetes.io/name: segue-router
 spec:
-  minAvailable: 1
+  maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-router

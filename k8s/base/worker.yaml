@@ -1,4 +1,4 @@
-# Each worker serves one model on one device. As a StatefulSet pod, it keeps its id and its SSD cache across restarts.
+# Each worker serves one model on one device. As a StatefulSet pod, it keeps its id, model and SSD cache across restarts.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -26,6 +26,7 @@ spec:
     spec:
       # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
       terminationGracePeriodSeconds: 180
+      serviceAccountName: segue-worker
       automountServiceAccountToken: false
       # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
@@ -56,9 +57,15 @@ spec:
             - configMapRef:
                 name: segue-settings
           env:
-            # Downloads go to the shared volume, where ingresses read the tokenizer and restarted workers find them.
+            # A restarted worker finds the model on its volume, and needs no access to the hub.
             - name: HF_HOME
-              value: /models/huggingface
+              value: /data/huggingface
+            - name: HF_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  name: segue-hub
+                  key: token
+                  optional: true
             # The pod name is stable across restarts, as a worker id must be.
             - name: SEGUE_WORKER_WORKER_ID
               valueFrom:
@@ -76,16 +83,19 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            # Without this Secret, the AWS credential chain applies, including the ServiceAccount's web identity.
             - name: SEGUE_WORKER_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
-                  name: segue-s3
+                  name: segue-worker-s3
                   key: access-key
+                  optional: true
             - name: SEGUE_WORKER_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
-                  name: segue-s3
+                  name: segue-worker-s3
                   key: secret-key
+                  optional: true
           resources:
             requests:
               cpu: 4
@@ -94,16 +104,18 @@ spec:
               cpu: 4
               memory: 6Gi
           # The startup probe allows half an hour to download, load and warm up the model.
-          # Readiness is gRPC health. Liveness checks only that the event loop responds, so that an unavailable
+          # gRPC probes cannot use TLS. Liveness checks only that the event loop responds, so that an unavailable
           # dependency does not get this pod restarted.
           startupProbe:
-            grpc:
-              port: 7000
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 2
             failureThreshold: 900
           readinessProbe:
-            grpc:
-              port: 7000
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
@@ -120,22 +132,25 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
+            # A subPath mount would not receive updates of a Secret.
+            - name: tls
+              mountPath: /etc/segue/tls
+              readOnly: true
             - name: tmp
               mountPath: /tmp
-            - name: models
-              mountPath: /models
-            - name: chunks
-              mountPath: /chunks
+            - name: data
+              mountPath: /data
       volumes:
+        - name: tls
+          secret:
+            secretName: segue-worker-tls
+            defaultMode: 0440
         - name: tmp
           emptyDir:
             sizeLimit: 1Gi
-        - name: models
-          persistentVolumeClaim:
-            claimName: segue-models
   volumeClaimTemplates:
     - metadata:
-        name: chunks
+        name: data
       spec:
         accessModes: [ReadWriteOnce]
         resources:
@@ -158,7 +173,7 @@ spec:
     - name: grpc
       port: 7000
       targetPort: grpc
-      appProtocol: kubernetes.io/h2c
+      appProtocol: tls
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -171,3 +186,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-worker
+---
+# Bind a cloud role for the bucket to this account. It has no permissions in Kubernetes.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: segue-worker

@@ -54,6 +54,7 @@ class CatalogSettings(ServiceSettings):
     s3_access_key: Annotated[str, STORE] = Field("", description="S3 access key.")
     s3_secret_key: Annotated[SecretStr, STORE] = Field(SecretStr(""), description="S3 secret key.")
     s3_region: Annotated[str, STORE] = Field("us-east-1", description="Region used to sign S3 requests.")
+    s3_ca_file: Annotated[Path | None, STORE] = Field(None, description="PEM file of the store's private CA.")
     s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
     s3_threads: Annotated[int, STORE] = Field(16, ge=1, le=256, description="Maximum concurrent S3 requests.")
     s3_timeout_s: Annotated[float, STORE] = Field(
@@ -96,6 +97,7 @@ class CatalogSettings(ServiceSettings):
             secret_key=self.s3_secret_key.get_secret_value(),
             secure=url.scheme == "https",
             region=self.s3_region,
+            ca_file=str(self.s3_ca_file) if self.s3_ca_file else None,
         )
 
     @field_validator("etcd_prefix")

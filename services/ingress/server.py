@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
+from libs.models.errors import ModelError
 from libs.service.access import Role
 from libs.service.channel import open_channel
 from libs.service.errors import StartError
@@ -20,7 +22,7 @@ from services.ingress.metrics import RequestMetrics
 from services.ingress.settings import IngressSettings, paths_by_name
 from services.ingress.tenants import Tenants
 from services.ingress.tenants.keys_file import KeysFileError
-from services.ingress.text.model_files import ModelFilesError
+from services.ingress.text.model_files import ModelFilesError, find_model_folder
 from services.ingress.text.token_cache import TokenCache
 from services.ingress.text.tokenizer import ModelTokenizer
 from services.ingress.tools.compiler import GrammarCompiler
@@ -140,17 +142,21 @@ def _load_tenants(settings: IngressSettings) -> Tenants:
 
 
 async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenizer]:
-    folders, templates = paths_by_name(settings.models), paths_by_name(settings.chat_template)
-    if unknown := templates.keys() - folders.keys():
+    sources, templates = paths_by_name(settings.models), paths_by_name(settings.chat_template)
+    if unknown := templates.keys() - sources.keys():
         raise StartError(
             f"chat_template names {min(unknown)!r}, which is not in `models`", remedy="correct either setting"
         )
     tokenizers = {}
-    for name, folder in folders.items():
+    for name, source in sources.items():
+        template = Path(templates[name]) if name in templates else None
         try:
+            folder = await asyncio.to_thread(find_model_folder, source)
             tokenizers[name] = await asyncio.to_thread(
-                ModelTokenizer.load, name, folder, templates.get(name), settings.chat_template_date
+                ModelTokenizer.load, name, folder, template, settings.chat_template_date
             )
+        except ModelError as error:
+            raise StartError(error.problem, remedy=error.remedy) from None
         except ModelFilesError as error:
             raise StartError(f"model {name} cannot be loaded: {error}", remedy="correct the setting `models`") from None
     return tokenizers

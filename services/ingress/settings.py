@@ -39,9 +39,9 @@ NamedPath = Annotated[str, AfterValidator(_check_named_path)]
 """A string of the form NAME=PATH."""
 
 
-def paths_by_name(values: tuple[str, ...]) -> dict[str, Path]:
+def paths_by_name(values: tuple[str, ...]) -> dict[str, str]:
     """Convert NAME=PATH values to a mapping. The last value for a name wins."""
-    return {name: Path(path) for name, _, path in (value.partition("=") for value in values)}
+    return {name: path for name, _, path in (value.partition("=") for value in values)}
 
 
 class IngressSettings(ServiceSettings):
@@ -56,7 +56,8 @@ class IngressSettings(ServiceSettings):
     )
     catalog: Address = Field(description="Address of the catalog")
     models: tuple[NamedPath, ...] = Field(
-        min_length=1, description="Models to serve as NAME=FOLDER; each folder must contain tokenizer.json"
+        min_length=1,
+        description="Models to serve as NAME=FOLDER or NAME=OWNER/REPO[@REVISION]; only tokenizer files are downloaded",
     )
     chat_template: tuple[NamedPath, ...] = Field(
         (), description="Jinja chat templates that override the models' own, as NAME=FILE"

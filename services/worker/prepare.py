@@ -10,8 +10,8 @@ import json
 import sys
 from pathlib import Path
 
+from libs.models.errors import ModelError
 from services.worker.engines.native.model.families import require_family
-from services.worker.models.errors import ModelError
 from services.worker.models.source import resolve
 
 

@@ -39,7 +39,7 @@ class WorkerSettings(ServiceSettings):
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
-        description="Hugging Face model id, model folder, .gguf file, or tiny (a test model)",
+        description="Hugging Face id as OWNER/NAME[@REVISION], model folder, .gguf file, or tiny (a test model)",
     )
     served_model_name: Annotated[str, MODEL] = Field(
         "", description="Model name in the API; unset: the last path component of model"
@@ -124,6 +124,7 @@ class WorkerSettings(ServiceSettings):
     s3_access_key: Annotated[str, OBJECT_STORE] = Field("", description="S3 access key")
     s3_secret_key: Annotated[SecretStr, OBJECT_STORE] = Field(SecretStr(""), description="S3 secret key")
     s3_region: Annotated[str, OBJECT_STORE] = Field("us-east-1", description="Region used to sign S3 requests")
+    s3_ca_file: Annotated[Path | None, OBJECT_STORE] = Field(None, description="PEM file of the store's private CA")
 
     upload_concurrency: Annotated[int, TRANSFER] = Field(
         4, ge=1, le=128, description="Maximum chunks being uploaded to the object store at once"
@@ -180,7 +181,7 @@ class WorkerSettings(ServiceSettings):
     @property
     def model_name(self) -> str:
         """The model's name in the API."""
-        return self.served_model_name or Path(self.model).name.removesuffix(".gguf")
+        return self.served_model_name or Path(self.model).name.removesuffix(".gguf").partition("@")[0]
 
     @field_validator("page_size", mode="before")
     @classmethod

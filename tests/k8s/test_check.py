@@ -14,7 +14,12 @@ from k8s.check import ROOT, check, folders, main, render
 def test_base_and_every_overlay_are_valid(capsys: pytest.CaptureFixture[str]) -> None:
     assert main() == 0
     printed = capsys.readouterr().out.splitlines()
-    assert [line.partition(":")[0] for line in printed] == ["k8s/base", "k8s/overlays/cuda", "k8s/overlays/embedded"]
+    assert [line.partition(":")[0] for line in printed] == [
+        "k8s/base",
+        "k8s/overlays/cuda",
+        "k8s/overlays/embedded",
+        "k8s/overlays/production",
+    ]
     assert all("no problems" in line and not line.startswith("0 ") for line in printed)
 
 
@@ -44,13 +49,13 @@ def test_objects_are_in_the_namespace_of_the_documented_secrets(folder: Path) ->
     } == {"segue"}
 
 
-@pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../cuda", "segue-worker-vllm")])
+@pytest.mark.parametrize(("base", "image"), [("../../base", "segue-worker"), ("../production", "segue-worker-vllm")])
 def test_documented_overlay_selects_the_worker_image_for_its_device(tmp_path: Path, base: str, image: str) -> None:
     page = (ROOT / "docs" / "deploy.md").read_text()
     example = page.partition("```yaml\n")[2].partition("```")[0]
     overlay = shutil.copytree(ROOT / "k8s", tmp_path / "k8s") / "overlays" / "mine"
     overlay.mkdir()
-    (overlay / "kustomization.yaml").write_text(example.replace("../../base", base))
+    (overlay / "kustomization.yaml").write_text(example.replace("../production", base))
     (worker,) = (manifest for manifest in render(overlay) if manifest["kind"] == "StatefulSet")
     assert worker["spec"]["template"]["spec"]["containers"][0]["image"] == f"YOUR-REGISTRY/{image}:0.0.1"
     assert f"-t {image}:0.0.1" in page.replace("$service", "worker"), "the page must say how to build that image"

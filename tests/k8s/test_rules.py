@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from k8s.check import ROOT, render, schema_problems
+from k8s.check import ROOT, render
 from k8s.rules import find_problems
 
 Objects = list[dict[str, Any]]
@@ -73,13 +73,7 @@ def translated_headless_port(objects: Objects) -> None:
 
 
 def missing_volume_claim(objects: Objects) -> None:
-    next(entry for entry in pod(objects, "worker")["volumes"] if entry["name"] == "models")["persistentVolumeClaim"][
-        "claimName"
-    ] = "models"
-
-
-def missing_volume(objects: Objects) -> None:
-    find(objects, "StatefulSet", "segue-worker")["spec"]["volumeClaimTemplates"] = []
+    pod(objects, "worker")["volumes"].append({"name": "models", "persistentVolumeClaim": {"claimName": "models"}})
 
 
 def missing_config_map(objects: Objects) -> None:
@@ -87,11 +81,11 @@ def missing_config_map(objects: Objects) -> None:
 
 
 def missing_secret(objects: Objects) -> None:
-    container(objects, "minio")["env"][2]["valueFrom"]["secretKeyRef"]["name"] = "minio"
+    container(objects, "minio")["env"][-1]["valueFrom"]["secretKeyRef"]["name"] = "minio"
 
 
 def missing_secret_key(objects: Objects) -> None:
-    container(objects, "ingress")["env"][0]["valueFrom"]["secretKeyRef"]["key"] = "secret"
+    container(objects, "ingress")["env"][-1]["valueFrom"]["secretKeyRef"]["key"] = "secret"
 
 
 def governing_service_not_headless(objects: Objects) -> None:
@@ -104,10 +98,6 @@ def missing_governing_service(objects: Objects) -> None:
 
 def no_startup_probe(objects: Objects) -> None:
     del container(objects, "worker")["startupProbe"]
-
-
-def undeclared_probe_port(objects: Objects) -> None:
-    container(objects, "router")["readinessProbe"]["grpc"]["port"] = 7001
 
 
 def unknown_probe_port_name(objects: Objects) -> None:
@@ -127,14 +117,6 @@ def liveness_as_readiness(objects: Objects) -> None:
     probe["livenessProbe"] = {**probe["readinessProbe"], "failureThreshold": 12}
 
 
-def runs_as_root(objects: Objects) -> None:
-    pod(objects, "ingress")["securityContext"]["runAsNonRoot"] = False
-
-
-def no_seccomp(objects: Objects) -> None:
-    del pod(objects, "ingress")["securityContext"]["seccompProfile"]
-
-
 def mounted_token(objects: Objects) -> None:
     del pod(objects, "catalog")["automountServiceAccountToken"]
 
@@ -143,16 +125,8 @@ def service_links(objects: Objects) -> None:
     pod(objects, "catalog")["enableServiceLinks"] = True
 
 
-def privilege_escalation(objects: Objects) -> None:
-    container(objects, "catalog")["securityContext"]["allowPrivilegeEscalation"] = True
-
-
 def writable_root(objects: Objects) -> None:
-    pod(objects, "ingress")["initContainers"][0]["securityContext"]["readOnlyRootFilesystem"] = False
-
-
-def kept_capabilities(objects: Objects) -> None:
-    del container(objects, "etcd")["securityContext"]["capabilities"]
+    pod(objects, "minio")["containers"][1]["securityContext"]["readOnlyRootFilesystem"] = False
 
 
 def no_memory_limit(objects: Objects) -> None:
@@ -180,12 +154,7 @@ def no_tenant_secret(objects: Objects) -> None:
     container(objects, "ingress")["env"] = []
 
 
-def duplicate_name(objects: Objects) -> None:
-    objects.append(find(objects, "Service", "segue-router"))
-
-
 MISTAKES: list[tuple[Callable[[Objects], None], str]] = [
-    (misspelt_pod_label, "StatefulSet/segue-worker: selector"),
     (misspelt_pod_label, "Service/segue-workers: its selector matches nothing"),
     (broad_service_selector, "Service/segue-ingress: its selector matches"),
     (unmatched_budget_selector, "PodDisruptionBudget/segue-router: its selector matches nothing"),
@@ -193,33 +162,27 @@ MISTAKES: list[tuple[Callable[[Objects], None], str]] = [
     (undeclared_target_port, "Service/segue-catalog: port 7000 goes to 'http'"),
     (translated_headless_port, "Service/segue-routers: headless"),
     (missing_volume_claim, "PersistentVolumeClaim/models, which does not exist"),
-    (missing_volume, "worker mounts 'chunks'"),
     (missing_config_map, "ConfigMap/segue-settings, which does not exist"),
     (missing_secret, "Secret/minio, which is neither"),
     (missing_secret_key, "key 'secret' of Secret/segue-tenant"),
     (governing_service_not_headless, "its serviceName segue-workers is not a headless"),
     (missing_governing_service, "its serviceName segue-worker does not exist"),
     (no_startup_probe, "worker has no startupProbe"),
-    (undeclared_probe_port, "readinessProbe uses port 7001"),
     (unknown_probe_port_name, "livenessProbe uses port 'prometheus'"),
     (numeric_probe_port, "livenessProbe uses port 9100"),
     (strict_liveness, "liveness fails after 10 s"),
     (liveness_as_readiness, "liveness checks readiness"),
-    (runs_as_root, "Deployment/segue-ingress: may run as root"),
-    (no_seccomp, "Deployment/segue-ingress: has no seccomp profile"),
     (mounted_token, "Deployment/segue-catalog: mounts a service account token"),
     (service_links, "Deployment/segue-catalog: gets service links"),
-    (privilege_escalation, "catalog may gain privileges"),
-    (writable_root, "await-tokenizer may write to its root"),
-    (kept_capabilities, "etcd keeps capabilities"),
+    (writable_root, "setup may write to its root"),
     (no_memory_limit, "worker has no memory among its limits"),
     (latest_tag, "image segue-router:latest is not pinned to a version"),
     (untagged_image, "image registry.test:5000/segue-router is not pinned to a version"),
     (undefined_reference, "SEGUE_WORKER_ADVERTISE refers to $(POD_IP)"),
     (short_grace_period, "is killed after 120 s, but a graceful shutdown may take 120 s"),
     (no_tenant_secret, "SEGUE_INGRESS_TENANT_SECRET: required"),
-    (duplicate_name, "Service/segue-router: duplicate name"),
     (setting("SEGUE_ROUTER_CATALOGUE", "segue-catalog:7000"), "SEGUE_ROUTER_CATALOGUE is not a setting of any service"),
+    (setting("SEGUE_WORKER_MODEL", "owner/name@main"), "model owner/name@main lacks @COMMIT"),
     (setting("SEGUE_WORKR_LANES", "4"), "SEGUE_WORKR_LANES is not a setting of any service"),
     (setting("SEGUE_WORKER_LANES", "many"), "SEGUE_WORKER_LANES=many"),
     (setting("SEGUE_ROUTER_CATALOG", "segue-catalogue:7000"), "there is no Service segue-catalogue with port 7000"),
@@ -236,29 +199,3 @@ def test_mistake_is_reported(embedded: Objects, mutate: Callable[[Objects], None
     mutate(broken)
     problems = find_problems(broken)
     assert any(message in problem for problem in problems), problems
-
-
-def misspelt_field(objects: Objects) -> None:
-    container(objects, "worker")["livenesProbe"] = {}
-
-
-def text_for_a_number(objects: Objects) -> None:
-    find(objects, "StatefulSet", "segue-worker")["spec"]["replicas"] = "two"
-
-
-def misspelt_nested_field(objects: Objects) -> None:
-    pod(objects, "worker")["securityContext"]["runAsNonroot"] = True
-
-
-@pytest.mark.parametrize("mutate", [misspelt_field, text_for_a_number, misspelt_nested_field])
-def test_schema_violation_is_caught(embedded: Objects, mutate: Callable[[Objects], None]) -> None:
-    broken = [copy.deepcopy(find(embedded, "StatefulSet", "segue-worker"))]
-    assert schema_problems(broken) == []
-    mutate(broken)
-    (problem,) = schema_problems(broken)
-    assert problem.startswith("StatefulSet/segue-worker: ")
-
-
-def test_unknown_kind_is_caught() -> None:
-    manifest = {"apiVersion": "apps/v1", "kind": "StatefulSets", "metadata": {"name": "x"}}
-    assert len(schema_problems([manifest])) == 1

@@ -1,37 +1,22 @@
-# Serves an 8B model with the vLLM engine, on one NVIDIA GPU of at least 40 GB per worker. Requires the image from
-# services/worker/vllm.Dockerfile, and NVIDIA's device plugin.
-#
-# The sizes are calculated, not measured. In bfloat16, Qwen3-8B has 15 GiB of weights, and its KV cache takes 144 KiB
-# per token, or 36 MiB per chunk. vLLM chooses the batch size and the GPU's KV cache size.
+# A self-contained trial deployment on NVIDIA GPUs. Run `segue secrets` first; see docs/deploy.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+namespace: segue
 resources:
   - ../../base
-images:
-  # A separate name rather than a tag, so that an overlay which sets `newTag` cannot select the CPU build by accident.
-  - name: segue-worker
-    newName: segue-worker-vllm
-configMapGenerator:
-  - name: segue-settings
-    behavior: merge
-    literals:
-      - SEGUE_WORKER_ENGINE=vllm
-      - SEGUE_WORKER_DEVICE=cuda
-      - SEGUE_WORKER_MODEL=Qwen/Qwen3-8B
-      - SEGUE_WORKER_SERVED_MODEL_NAME=Qwen/Qwen3-8B
-      - SEGUE_INGRESS_MODELS=Qwen/Qwen3-8B=/models/Qwen--Qwen3-8B
-      # The RAM tier holds 230,000 tokens, and the SSD tier 3.2 million.
-      - SEGUE_WORKER_RAM_BYTES=32GiB
-      - SEGUE_WORKER_CHUNK_DIR_CAP=440GiB
-      # For a network of 25 Gbit/s (docs/sizing.md).
-      - SEGUE_WORKER_UPLOAD_CONCURRENCY=12
-      - SEGUE_WORKER_FETCH_CONCURRENCY=10
+components:
+  - ../../components/stores
+  - ../../components/cuda
 patches:
-  - path: worker.yaml
   - target:
-      kind: PersistentVolumeClaim
-      name: segue-models
+      kind: StatefulSet
+      name: segue-minio
     patch: |-
       - op: replace
-        path: /spec/resources/requests/storage
-        value: 50Gi
+        path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
+        value: 1Ti
+      - op: replace
+        path: /spec/template/spec/containers/0/resources
+        value:
+          requests: {cpu: 2, memory: 8Gi}
+          limits: {cpu: 8, memory: 8Gi}

@@ -1,41 +1,25 @@
-# A self-contained trial deployment with one etcd member and one MinIO server, and so without high availability.
-# Create the two Secrets first; see docs/deploy.md.
+# A self-contained trial deployment for a laptop cluster with 8 GiB. Run `segue secrets` first; see docs/deploy.md.
+# It has two workers, so that you can delete one in the middle of an answer.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: segue
-labels:
-  - pairs:
-      app.kubernetes.io/part-of: segue
-    includeTemplates: true
 resources:
-  - namespace.yaml
   - ../../base
-  - etcd.yaml
-  - minio.yaml
+components:
+  - ../../components/stores
 configMapGenerator:
   - name: segue-settings
     behavior: merge
     literals:
-      - SEGUE_CATALOG_ETCD_ENDPOINT=segue-etcd:2379
-      - SEGUE_CATALOG_S3_ENDPOINT=http://segue-minio:9000
-      - SEGUE_WORKER_S3_ENDPOINT=http://segue-minio:9000
+      - SEGUE_WORKER_MODEL=HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
+      - SEGUE_WORKER_SERVED_MODEL_NAME=HuggingFaceTB/SmolLM2-135M-Instruct
       - SEGUE_WORKER_THREADS=2
+      # At 45 KiB per token, this holds the model's whole context of 8,192 tokens.
+      - SEGUE_WORKER_KV_CACHE_BYTES=400MiB
+      - SEGUE_WORKER_RAM_BYTES=128MiB
+      - SEGUE_WORKER_STAGING_BYTES=80MiB
+      - SEGUE_WORKER_FETCH_BYTES=64MiB
+      - SEGUE_WORKER_CHUNK_DIR_CAP=2GiB
+      - SEGUE_ROUTER_FACT_CACHE_SIZE=20000
 patches:
-  # Single-node clusters rarely support ReadWriteMany. This keeps workers and ingresses on one node.
-  - target:
-      kind: PersistentVolumeClaim
-      name: segue-models
-    patch: |-
-      - op: replace
-        path: /spec/accessModes
-        value: [ReadWriteOnce]
-  - target:
-      kind: StatefulSet
-      name: segue-worker
-    patch: |-
-      - op: replace
-        path: /spec/template/spec/containers/0/resources/requests/cpu
-        value: 1
-      - op: replace
-        path: /spec/template/spec/containers/0/resources/limits/cpu
-        value: 2
+  - path: sizes.yaml

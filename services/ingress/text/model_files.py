@@ -15,6 +15,11 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
+from libs.models.reference import HubModel
+from libs.service.logs import get_logger
+
+log = get_logger(__name__)
+
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _SPECIAL_TOKEN_NAMES = ("bos_token", "eos_token", "unk_token", "pad_token", "sep_token", "cls_token", "mask_token")
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
@@ -49,6 +54,22 @@ class ModelFiles:
     tokenizer_digest: bytes = b""
     max_context: int | None = None
     """The configuration's `max_position_embeddings`."""
+
+
+def find_model_folder(source: str) -> Path:
+    """Return the folder that `source` names. For a hub id, download the tokenizer's files unless they are cached.
+
+    Raises:
+        ModelError: If the download fails.
+    """
+    model = HubModel.parse(source)
+    if model is None or Path(source).is_dir():
+        return Path(source)
+    from libs.models import hub
+
+    if not model.is_pinned:
+        log.warning("the workers may have another revision: append @COMMIT here and there", model=source)
+    return hub.fetch_tokenizer(model)
 
 
 def read_model_files(folder: Path, template_file: Path | None = None) -> ModelFiles:

@@ -171,6 +171,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSetting
             secret_key=settings.s3_secret_key.get_secret_value(),
             secure=url.scheme == "https",
             region=settings.s3_region,
+            ca_file=str(settings.s3_ca_file) if settings.s3_ca_file else None,
         ),
         ssd=ssd,
         ram_bytes=int(settings.ram_bytes),

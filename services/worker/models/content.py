@@ -16,7 +16,7 @@ from blake3 import blake3
 from libs.continuation import fingerprint as identities
 from libs.continuation.fingerprint import TensorIdentity
 from libs.continuation.hashing import content_id
-from services.worker.models.errors import ModelFilesError
+from libs.models.errors import ModelFilesError
 
 IDENTITY_FILE = ".segue-identity.json"
 _VERSION = 1

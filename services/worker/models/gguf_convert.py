@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from services.worker.models.errors import ModelFilesError, UnsupportedArchitectureError
+from libs.models.errors import ModelFilesError, UnsupportedArchitectureError
 
 Progress = Callable[[str, float], None]
 """Receives a description of the current stage, and the overall progress from 0 to 1."""

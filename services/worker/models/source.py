@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from libs.models.errors import ModelFilesError, ModelMissingError
+from libs.models.reference import HubModel
 from libs.service.logs import get_logger
-from services.worker.models.errors import ModelFilesError, ModelMissingError
 from services.worker.models.gguf_convert import Progress, convert_gguf
 from services.worker.models.tiny import write_tiny
 
 log = get_logger(__name__)
 
 BUILT_IN = ("tiny",)
-_HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
 _FORMAT_VERSION = 1  # Part of each cached folder's name. Raise it when a converter's output changes.
 _LOCK_TIMEOUT_S = 1800.0
 _LOCK_POLL_S = 0.2
@@ -31,7 +31,7 @@ def resolve(
     """Return a model's folder, downloading, converting or generating it on first use.
 
     Args:
-        model: A Hugging Face id (`owner/name`), a model folder, a .gguf file, or "tiny" for the test model.
+        model: A Hugging Face id (`owner/name[@revision]`), a model folder, a .gguf file, or the test model "tiny".
         cache_dir: Where converted and generated models, and links to downloads, are kept.
         progress: Receives progress reports.
         check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
@@ -48,10 +48,10 @@ def resolve(
     if path.is_file():
         return _from_gguf(path.resolve(), cache_dir, progress)
     looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
-    if not looks_local and _HUB_ID.fullmatch(model):
-        from services.worker.models import hub
+    if not looks_local and (hub_model := HubModel.parse(model)):
+        from libs.models import hub
 
-        return hub.fetch(model, cache_dir, progress, check_model_type)
+        return hub.fetch(hub_model, cache_dir, progress, check_model_type)
     problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
         f"model {model!r}: {problem}",

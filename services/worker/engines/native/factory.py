@@ -10,6 +10,7 @@ from pathlib import Path
 
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.controller.catalog_facts import Model
+from libs.models.errors import ModelError
 from libs.service.errors import StartError
 from libs.service.logs import get_logger
 from services.worker.engines.base import EngineInfo, catalog_groups
@@ -21,7 +22,6 @@ from services.worker.engines.native.malloc import limit_arenas
 from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.load import LoadedModel, load, resolve_device
 from services.worker.models.content import template_hash
-from services.worker.models.errors import ModelError
 from services.worker.models.source import progress_logger, resolve
 from services.worker.settings import WorkerSettings
 

@@ -13,15 +13,15 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from services.worker.engines.native.model.load import inspect
-from services.worker.models import source
-from services.worker.models.errors import (
+from libs.models.errors import (
     HubUnreachableError,
     ModelError,
     ModelFilesError,
     ModelMissingError,
     UnsupportedArchitectureError,
 )
+from services.worker.engines.native.model.load import inspect
+from services.worker.models import source
 from services.worker.models.gguf_convert import convert_gguf
 from services.worker.models.source import resolve
 from services.worker.models.tiny import write_tiny

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from libs.continuation.canonical import JsonValue
 from libs.continuation.layout import LayerSpec, Layout
+from libs.models.errors import UnsupportedArchitectureError
 from services.worker.engines.native.model.families import FAMILIES, Family, check_attention, check_rope, require_family
-from services.worker.models.errors import UnsupportedArchitectureError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-from services.worker.models.errors import UnsupportedArchitectureError
+from libs.models.errors import UnsupportedArchitectureError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

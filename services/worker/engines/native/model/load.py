@@ -12,15 +12,15 @@ from huggingface_hub.errors import StrictDataclassError
 from torch import Tensor, nn
 
 from libs.continuation.fingerprint import Variant
-from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
-from services.worker.engines.native.model.descriptor import Descriptor, describe, token_ids
-from services.worker.engines.native.model.families import require_family
-from services.worker.engines.native.model.identity import ModelIdentity, identify
-from services.worker.models.errors import (
+from libs.models.errors import (
     ModelFilesError,
     UnsupportedArchitectureError,
     UnsupportedDeviceError,
 )
+from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
+from services.worker.engines.native.model.descriptor import Descriptor, describe, token_ids
+from services.worker.engines.native.model.families import require_family
+from services.worker.engines.native.model.identity import ModelIdentity, identify
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -11,11 +11,11 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from transformers import Gemma3Config, Qwen3Config
 
+from libs.models.errors import ModelFilesError, UnsupportedDeviceError
 from services.worker.engines.native.model.descriptor import describe
 from services.worker.engines.native.model.identity import identify
 from services.worker.engines.native.model.load import inspect, load
 from services.worker.models.content import IDENTITY_FILE, weights_identity
-from services.worker.models.errors import ModelFilesError, UnsupportedDeviceError
 from services.worker.models.tiny import write_tiny
 
 

@@ -14,7 +14,7 @@ spec:
           env:
             # Compiled kernels stay on the worker's own volume, which shortens the next start.
             - name: VLLM_CACHE_ROOT
-              value: /chunks/vllm
+              value: /data/vllm
           # The RAM tier, the transfer buffers and /dev/shm take up to 38 GiB. The rest is for vLLM and the worker.
           resources:
             requests:
@@ -40,10 +40,10 @@ spec:
             sizeLimit: 10Gi
   volumeClaimTemplates:
     - metadata:
-        name: chunks
+        name: data
       spec:
         # Set storageClassName to local NVMe. A network disk can be slower than prefill (docs/sizing.md).
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            storage: 500Gi
+            storage: 550Gi

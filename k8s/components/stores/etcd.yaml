@@ -17,7 +17,7 @@ spec:
         app.kubernetes.io/name: segue-etcd
       annotations:
         prometheus.io/scrape: "true"
-        prometheus.io/port: "2379"
+        prometheus.io/port: "9100"
     spec:
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
@@ -36,8 +36,16 @@ spec:
           args:
             - --name=segue-etcd-0
             - --data-dir=/data/etcd
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://segue-etcd:2379
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --advertise-client-urls=https://segue-etcd:2379
+            - --cert-file=/etc/segue/tls/tls.crt
+            - --key-file=/etc/segue/tls/tls.key
+            # This CA has signed only etcd's own certificate and the catalog's.
+            - --trusted-ca-file=/etc/segue/tls/ca.crt
+            - --client-cert-auth
+            - --enable-grpc-gateway=false
+            # This port serves only /health and /metrics.
+            - --listen-metrics-urls=http://0.0.0.0:9100
             # There are no peers, so the peer port stays on loopback.
             - --listen-peer-urls=http://127.0.0.1:2380
             - --initial-advertise-peer-urls=http://127.0.0.1:2380
@@ -48,6 +56,8 @@ spec:
           ports:
             - name: client
               containerPort: 2379
+            - name: metrics
+              containerPort: 9100
           resources:
             requests:
               cpu: 250m
@@ -58,18 +68,18 @@ spec:
           startupProbe:
             httpGet:
               path: /health
-              port: client
+              port: metrics
             periodSeconds: 2
             failureThreshold: 60
           readinessProbe:
             httpGet:
               path: /health
-              port: client
+              port: metrics
             periodSeconds: 5
             timeoutSeconds: 3
           livenessProbe:
             tcpSocket:
-              port: client
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -81,6 +91,14 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /data
+            - name: tls
+              mountPath: /etc/segue/tls
+              readOnly: true
+      volumes:
+        - name: tls
+          secret:
+            secretName: segue-etcd-tls
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data

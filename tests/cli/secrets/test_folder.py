@@ -1,0 +1,66 @@
+"""`segue secrets` completes its folder and overwrites only certificates. tests/k8s covers the upload."""
+
+import json
+import shutil
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from cli.__main__ import app
+from cli.certificates import Authority
+from cli.secrets.folder import Secret, SecretsError, load_or_create
+from k8s.rules import PROVIDED_SECRETS
+from libs.service.access import Role
+from services.ingress.tenants.keys_file import key_digest
+
+
+def changes(old: dict[str, Secret], new: dict[str, Secret]) -> set[tuple[str, str]]:
+    return {(name, key) for name in old for key in old[name] if old[name][key] != new[name][key]}
+
+
+def test_prints_the_secrets_that_the_manifests_need(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["secrets", "--dir", str(tmp_path), "--print"])
+    printed = {item["metadata"]["name"]: set(item["data"]) for item in json.loads(result.stdout)["items"]}
+    assert printed | {"segue-hub": {"token"}} == PROVIDED_SECRETS
+    assert set(load_or_create(tmp_path, production=True)) == {"segue-tenant", "segue-keys"}
+
+
+def test_api_key_and_ca_keys_stay_in_private_files(tmp_path: Path) -> None:
+    uploaded = b"".join(value for secret in load_or_create(tmp_path).values() for value in secret.values()).decode()
+    assert key_digest((tmp_path / "api-key").read_text()) in uploaded
+    assert not any((tmp_path / name).read_text() in uploaded for name in ("api-key", "ca/ca.key", "etcd-ca/ca.key"))
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_file()} == {0o600}
+
+
+def test_rerun_renews_only_expiring_certificates_unless_asked(tmp_path: Path) -> None:
+    first = load_or_create(tmp_path)
+    assert load_or_create(tmp_path) == first
+
+    authority = Authority((tmp_path / "ca/ca.crt").read_bytes(), (tmp_path / "ca/ca.key").read_bytes())
+    expiring = authority.issue_role(Role.ROUTER, timedelta(days=10))
+    expiring.write(tmp_path / "segue-router-tls")
+    first["segue-router-tls"] = expiring.files
+    pair = ("tls.crt", "tls.key")
+    assert changes(first, load_or_create(tmp_path)) == {("segue-router-tls", key) for key in pair}
+    renewed = load_or_create(tmp_path, renew=True)
+    assert changes(first, renewed) == {(name, key) for name in first if name.endswith("-tls") for key in pair}
+
+
+@pytest.mark.parametrize("name", ["tenant.secret", "keys.toml", "ca/ca.key", "segue-worker-s3/secret-key"])
+def test_damaged_file_is_not_replaced(tmp_path: Path, name: str) -> None:
+    load_or_create(tmp_path)
+    (tmp_path / name).write_text("damaged")
+    with pytest.raises(SecretsError, match="restore it"):
+        load_or_create(tmp_path)
+    assert (tmp_path / name).read_text() == "damaged"
+
+
+@pytest.mark.parametrize("name", ["tenant.secret", "keys.toml", "ca", "etcd-ca"])
+def test_lost_secret_is_not_generated_again(tmp_path: Path, name: str) -> None:
+    load_or_create(tmp_path)
+    shutil.move(tmp_path / name, tmp_path / "lost")
+    with pytest.raises(SecretsError, match=f"{name}.*restore it"):
+        load_or_create(tmp_path)
+    assert not (tmp_path / name).exists()

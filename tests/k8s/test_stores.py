@@ -1,0 +1,178 @@
+"""Real etcd and MinIO, started with the rendered arguments and secrets, admit each service only where it belongs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import httpx
+import pytest
+
+from cli.embedded.binaries import find
+from cli.embedded.children import ChildSpec
+from cli.embedded.etcd import ETCD
+from cli.embedded.minio import MINIO
+from cli.embedded.ports import free_ports
+from cli.secrets.folder import load_or_create
+from k8s.check import ROOT, render
+from k8s.rules import Rendering, environment
+from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.continuation.keys import parse_key
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.s3.client import S3Client, S3Config
+from libs.s3.errors import StoreDeniedError
+from libs.service.settings import load
+from services.catalog.etcd.client import Tls
+from services.catalog.etcd.errors import EtcdError
+from services.catalog.facts.decisions import DECISIONS_PREFIX
+from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from services.catalog.responses import RESPONSES_PREFIX
+from services.catalog.settings import CatalogSettings
+from tests.services.catalog.support.etcd_servers import etcd_client
+from tests.services.catalog.support.factories import TOKENS, object_keys
+from tests.services.catalog.support.server import job_result, running_catalog
+from tests.support.servers import BackgroundSupervisor
+
+pytestmark = pytest.mark.slow
+
+
+class Stores:
+    """The embedded overlay's containers, with their volumes in a folder and their addresses on loopback."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.secrets = load_or_create(folder / "secrets")
+        self.rendering = Rendering(render(ROOT / "k8s/overlays/embedded"))
+        self.ports = dict(zip(("2379", "2380", "9000", "9100"), free_ports(4), strict=True))
+        self.containers = {entry["name"]: (pod, entry) for pod in self.rendering.pods for entry in pod.containers}
+        for name in self.containers:
+            self._mount_volumes(name)
+
+    def _mount_volumes(self, name: str) -> None:
+        pod, container = self.containers[name]
+        volumes = {volume["name"]: volume for volume in pod.spec["volumes"]}
+        for mount in container["volumeMounts"]:
+            volume, files = volumes.get(mount["name"], {}), {}
+            if source := volume.get("secret"):
+                data = self.secrets[source["secretName"]]
+                files = {item["path"]: data[item["key"]] for item in source.get("items", [])} or data
+            elif source := volume.get("configMap"):
+                data = self.rendering.find("ConfigMap", source["name"])["data"]
+                files = {key: text.encode() for key, text in data.items()}
+            target = Path(self.localize(name, mount["mountPath"]))
+            target.mkdir(parents=True)
+            for path, content in files.items():
+                (target / path).parent.mkdir(exist_ok=True)
+                (target / path).write_bytes(content)
+
+    def localize(self, name: str, text: str) -> str:
+        text = re.sub(rf"[\w.-]+:({'|'.join(self.ports)})", lambda match: f"127.0.0.1:{self.ports[match[1]]}", text)
+        return re.sub(r"(^|=)/", rf"\g<1>{self.folder / name}/", text)
+
+    def variables(self, name: str) -> dict[str, str]:
+        container = self.containers[name][1]
+        values = environment(self.rendering, container)[0]
+        for entry in container.get("env", []):
+            if (source := entry.get("valueFrom", {}).get("secretKeyRef")) and source["name"] in self.secrets:
+                values[entry["name"]] = self.secrets[source["name"]][source["key"]].decode()
+        return {key: self.localize(name, value) for key, value in values.items()}
+
+    def spec(self, name: str, program: Path) -> ChildSpec:
+        container = self.containers[name][1]
+        probe = container["readinessProbe"]
+
+        async def ready() -> bool:
+            if "exec" in probe:
+                return Path(self.localize(name, probe["exec"]["command"][-1])).exists()  # noqa: ASYNC240
+            get = probe["httpGet"]
+            (port,) = (entry["containerPort"] for entry in container["ports"] if entry["name"] == get["port"])
+            url = f"{get.get('scheme', 'http')}://127.0.0.1:{self.ports[str(port)]}{get['path']}"
+            async with httpx.AsyncClient(verify=False, trust_env=False) as http:
+                return (await http.get(url)).is_success
+
+        arguments = [self.localize(name, text) for text in container.get("args") or container["command"][1:]]
+        return ChildSpec(name, (str(program), *arguments), self.variables(name), probe=ready, probe_interval_s=0.2)
+
+    def catalog_settings(self) -> CatalogSettings:
+        return load(CatalogSettings, ["--etcd-timeout-s=60", "--s3-timeout-s=60"], self.variables("catalog"))
+
+    def worker_s3(self) -> S3Config:
+        access, secret = (self.variables("worker")[f"SEGUE_WORKER_S3_{key}_KEY"] for key in ("ACCESS", "SECRET"))
+        return replace(self.catalog_settings().s3_config(), access_key=access, secret_key=secret)
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stores]:
+    stores = Stores(tmp_path_factory.mktemp("stores"))
+    with BackgroundSupervisor() as supervisor:
+        supervisor.start(stores.spec("etcd", find(ETCD)))
+        supervisor.start(stores.spec("minio", find(MINIO)))
+        for _ in range(2):  # The setup runs again whenever its pod restarts.
+            supervisor.stop(supervisor.start(stores.spec("setup", Path(sys.executable))))
+            Path(stores.variables("setup")["READY_FILE"]).unlink()
+        yield stores
+
+
+async def test_etcd_admits_only_the_catalogs_client_certificate(stores: Stores) -> None:
+    ca = stores.secrets["segue-etcd-client-tls"]["ca.crt"]
+    clients = {"plaintext": None, "anonymous": Tls(ca)} | {
+        name: Tls(ca, files["tls.crt"], files["tls.key"]) for name, files in stores.secrets.items() if "ca.crt" in files
+    }
+    endpoint = stores.catalog_settings().etcd_endpoint
+    async with etcd_client(endpoint, tls=clients.pop("segue-etcd-client-tls")) as client:
+        assert await client.revision()
+    del clients["segue-etcd-tls"]
+    for tls in clients.values():
+        async with etcd_client(endpoint, tls=tls) as client:
+            with pytest.raises(EtcdError):
+                await client.revision()
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{stores.ports['9100']}") as metrics_port:
+        assert (await metrics_port.post("/v3/kv/range", json={"key": "AA=="})).status_code == 404
+
+
+async def test_permissions_cover_a_chunks_whole_life(stores: Stores) -> None:
+    async with running_catalog(stores.catalog_settings()) as catalog:
+        await catalog.store.ensure_bucket(create=False)
+        assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
+        tenant = await catalog.register_tenant()
+        chunks = tenant.chain(TOKENS)
+        with closing(ObjectStoreTier(stores.worker_s3(), stall_timeout_s=60)) as worker:
+            worker.check(60)
+            worker.probe(60)
+            for key in object_keys(chunks):
+                assert worker.stat(parse_key(key), timeout_s=60) is None
+                worker.put(parse_key(key), [memoryview(tenant.bodies[key])], timeout_s=60)
+                worker.get(parse_key(key), len(tenant.bodies[key]), timeout_s=60)
+        assert all(published.created for published in await catalog.publish(tenant, chunks))
+        await catalog.collect()
+        await job_result(catalog.stub.Purge(pb.PurgeRequest(owner=tenant.owner)))
+        assert not object_keys(chunks) & await catalog.objects()
+
+
+def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stores: Stores) -> None:
+    with (
+        closing(S3Client(stores.catalog_settings().s3_config(), connections=1, timeout_s=60)) as catalog,
+        closing(S3Client(stores.worker_s3(), connections=1, timeout_s=60)) as worker,
+    ):
+        records = (f"{RESPONSES_PREFIX}owner/id", f"{DECISIONS_PREFIX}day/batch")
+        assert all(catalog.put(key, b"private", overwrite=True) for key in records)
+        for key in (*records, MARKER_KEY):
+            with pytest.raises(StoreDeniedError):
+                worker.download(key)
+            with pytest.raises(StoreDeniedError):
+                worker.put(key, b"forged", overwrite=True)
+
+        worker.abort_upload(worker.create_upload("v1/large"))
+        catalog.abort_upload(worker.create_upload("v1/large"))
+        upload = worker.create_upload("v1/large")
+        assert worker.complete_upload(upload, [worker.upload_part(upload, 1, memoryview(b"part"))], overwrite=False)
+        with pytest.raises(StoreDeniedError):
+            catalog.put("v1/large", b"forged", overwrite=True)
+        for key in (*records, "v1/large"):
+            with pytest.raises(StoreDeniedError):
+                worker.remove(key)
+            catalog.remove(key)
