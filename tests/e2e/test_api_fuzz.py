@@ -146,7 +146,8 @@ def make_cheap(body: dict[str, Any], valid: dict[str, Any]) -> dict[str, Any]:
     body = body | {name: valid[name] for name in TOKEN_LIMITS if name in valid and body.get(name) is None}
     # Some APIs clamp a token limit to the context, so even a huge one can be expensive.
     ceilings = dict.fromkeys(TOKEN_LIMITS, float("inf")) | {"n": 128, "best_of": 128}
-    return body | {name: 2 for name, top in ceilings.items() if type(body.get(name)) is int and 2 < body[name] <= top}
+    numbers = {name: value for name, value in body.items() if isinstance(value, int | float)}
+    return body | {name: 2 for name, top in ceilings.items() if 2 < numbers.get(name, 0) <= top}
 
 
 def field_at_fault(response: httpx.Response) -> str:
