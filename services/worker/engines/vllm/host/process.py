@@ -75,6 +75,8 @@ def check_version() -> None:
 def _prepare_environment(directory: Path) -> None:
     os.environ.update(_REQUIRED_ENVIRONMENT, VLLM_RPC_BASE_PATH=str(directory))
     os.environ.setdefault("VLLM_NO_USAGE_STATS", "1")
+    # On a CPU, vLLM would need a NUMA node for each rank, and bind all workers on a machine to the same cores.
+    os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
     # Temporary files go where the guardian removes them, except for compiled kernels, which speed up the next start.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(directory.with_name(f"torchinductor_{os.getuid()}")))
     tempfile.tempdir = str(directory)

@@ -72,7 +72,9 @@ class RankCache:
         Raises:
             StartError: If the staging memory cannot be pinned or the self-test fails.
         """
-        torch.set_num_threads(1)  # A second team of OpenMP threads would compete with the model's, which is unaffected.
+        # A second team of OpenMP threads would compete with the model's, which keeps its size. On a CPU, vLLM
+        # replaces `torch.set_num_threads` with a warning.
+        torch._C.set_num_threads(1)
         self._staging = torch.frombuffer(staging, dtype=torch.uint8)
         self._link = CudaLink(self._device, self._staging) if self._device.type == "cuda" else DirectLink()
         for group in self._layers:

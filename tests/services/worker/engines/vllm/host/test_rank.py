@@ -23,7 +23,7 @@ WRITTEN, LOADED = {0: [5, 2], 1: [1, 9], 2: [3, 4]}, {0: [8, 12], 1: [11, 6], 2:
 
 @pytest.fixture(autouse=True)
 def keep_thread_count(monkeypatch) -> None:
-    monkeypatch.setattr(torch, "set_num_threads", Mock())
+    monkeypatch.setattr(torch._C, "set_num_threads", Mock())
 
 
 def gpu_update(keys, values, cache, positions) -> None:
