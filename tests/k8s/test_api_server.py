@@ -45,6 +45,9 @@ async def test_overlay_creates_its_pods(plane: ControlPlane, overlay: Path, tmp_
     for api_version, kind in kinds:
         if "." in api_version and ".k8s.io/" not in api_version:
             plane.define(api_version, kind)
+    async for _ in poll("the server knows every kind", interval_s=0.5):
+        if {kind for _, kind in kinds} <= set(plane.kubectl("api-resources").split()):
+            break
 
     options = ["--production"] if ("cert-manager.io/v1", "Certificate") in kinds else []
     segue_secrets(plane, tmp_path / "secrets", namespace, *options)
