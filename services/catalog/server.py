@@ -122,8 +122,12 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     deadline = time.monotonic() + settings.startup_wait_s
     await _wait_for_dependency(etcd.revision, deadline, _ETCD_SETTINGS)
     await _wait_for_dependency(partial(store.ensure_bucket, settings.s3_create_bucket), deadline, _STORE_SETTINGS)
-    if not await BucketOwnership(etcd, catalog.keys, store).claim():
-        log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+
+    async def claim_bucket() -> None:
+        if not await BucketOwnership(etcd, catalog.keys, store).claim():
+            log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+
+    await _wait_for_dependency(claim_bucket, deadline, f"{_ETCD_SETTINGS}, or {_STORE_SETTINGS}")
 
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()

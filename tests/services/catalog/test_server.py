@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import signal
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -18,7 +19,11 @@ from cli.embedded.minio import MinioServer
 from cli.embedded.services import ServiceAddress, service_spec
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.contracts.segue.v1 import catalog_pb2_grpc
+from libs.service.lifecycle import Service
 from libs.service.settings import SettingsError, load
+from services.catalog.etcd.errors import EtcdUnavailableError
+from services.catalog.gc.ownership import BucketOwnership
+from services.catalog.server import build
 from services.catalog.settings import CatalogSettings
 from tests.services.catalog.support.factories import hex_id, registration
 from tests.services.catalog.support.server import TIMEOUT_S, expect_error
@@ -55,6 +60,23 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
             assert "catalog is shutting down" in (await expect_error(stream.read(), "UNAVAILABLE")).message
         await child.wait_ended(TIMEOUT_S)
         assert child.exit_code == 0, child.tail
+
+
+async def test_start_outlasts_an_outage_after_its_first_probes(
+    base_settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claim = AsyncMock(side_effect=[EtcdUnavailableError("etcd:2379", "frozen"), True])
+    monkeypatch.setattr(BucketOwnership, "claim", claim)
+    settings = load(CatalogSettings, [], {CatalogSettings.variable(name): text for name, text in base_settings.items()})
+
+    async def build_and_stop(service: Service) -> None:
+        await build(settings, service)
+        service.stop("the test is over")
+
+    async with asyncio.TaskGroup() as tasks:
+        service = Service(settings, tasks)
+        await service._run(build_and_stop)
+    assert service._failure is None and claim.await_count == 2
 
 
 @pytest.mark.slow
