@@ -94,8 +94,9 @@ class Transport:
             # Otherwise all channels to one target would share a TCP connection and fail together.
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.initial_reconnect_backoff_ms", 100),
-            # This is also the connect timeout, and 100 ms would not survive one lost SYN.
-            ("grpc.min_reconnect_backoff_ms", 1_000),
+            # Despite its name, this is the connect timeout. If an overloaded server cannot meet it, its clients redial
+            # forever and keep it overloaded.
+            ("grpc.min_reconnect_backoff_ms", 5_000),
             ("grpc.max_reconnect_backoff_ms", 1_000),
             # A restarted pod has a new address; the default looks names up only every 30 s.
             ("grpc.dns_min_time_between_resolutions_ms", 1_000),

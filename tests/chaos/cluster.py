@@ -24,7 +24,7 @@ from tests.support.paths import REPO_ROOT
 
 _RECOVERY_TIMEOUT_S = 300.0
 _PROBE_TIMEOUT_S = 2.0
-_PROBE_INTERVAL_S = 0.25
+_PROBE_INTERVAL_S = 0.5
 
 
 @dataclass(eq=False)

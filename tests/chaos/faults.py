@@ -115,7 +115,7 @@ class Injector:
                 while not await self._is_streaming(fault):
                     if not self._load.running:
                         self._load.wake()
-                    await asyncio.sleep(0.03)
+                    await asyncio.sleep(0.05)
 
     async def _is_streaming(self, fault: Fault) -> bool:
         streams = [stream for stream in self._load.running if 4 < len(stream.output) < stream.max_tokens - 16]

@@ -17,7 +17,7 @@ from libs.service.channel import open_channel
 from libs.service.errors import ServiceError, read_error
 from libs.service.grpc_server import BindError, GrpcServer
 from libs.service.transport import Transport
-from tests.support.fault_proxy import FaultProxy
+from tests.support.fault_proxy import Direction, FaultProxy
 
 # grpc.aio has one completion queue per process, which does not tolerate a new event loop per test.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -289,6 +289,14 @@ async def test_client_leaves_a_frozen_server_after_the_keepalive_timeout() -> No
         with pytest.raises(grpc.aio.AioRpcError) as caught:  # The deadline is below gRPC's default of 60 s.
             await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30)
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+@pytest.mark.slow
+async def test_client_connects_to_a_server_whose_handshake_is_slow() -> None:
+    async with served(Transport()) as server, FaultProxy("127.0.0.1", int(server.target.rpartition(":")[2])) as proxy:
+        proxy.delay(1.5, frozenset({Direction.DOWN}))
+        async with open_channel(proxy.address, Transport()) as channel, asyncio.timeout(20):
+            await channel.channel_ready()
 
 
 async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
