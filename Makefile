@@ -123,6 +123,29 @@ chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a
 bench: setup $(if $(filter vllm_engine,$(NAME)),$(VLLM_CPU))  ## Run one benchmark (NAME=...); without NAME, list them.
 	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")
 
+BUILDER ?= $(firstword $(foreach tool,docker podman buildah,$(shell command -v $(tool))))
+# Kubernetes expands a bare image name to this prefix, whereas podman and buildah would expand it to localhost.
+REGISTRY ?= docker.io/library
+IMAGES ?= $(SERVICES) etcd minio
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+STORES := k8s/components/stores
+# The arguments are the Dockerfile, the tag and the build context.
+build_image = $(or $(BUILDER),$(error Install docker, podman or buildah, or set BUILDER)) build -f $(1) -t $(REGISTRY)/segue-$(@:image-%=%):$(2) $(3)
+
+.PHONY: images
+images: $(addprefix image-,$(IMAGES))  ## Build the images with docker, podman or buildah (IMAGES=worker-vllm for GPUs).
+
+$(addprefix image-,$(SERVICES)): image-%:
+	$(call build_image,services/$*/Dockerfile,$(VERSION),.)
+image-worker-vllm:
+	$(call build_image,services/worker/vllm.Dockerfile,$(VERSION),.)
+image-worker-cuda:
+	$(call build_image,services/worker/Dockerfile,$(VERSION),--build-arg TORCH=cuda .)
+image-etcd:
+	$(call build_image,$(STORES)/etcd.Dockerfile,3.4.23,$(STORES))
+image-minio:
+	$(call build_image,$(STORES)/minio.Dockerfile,2025.01.20,$(STORES))
+
 k8s-check: setup  ## Check the Kubernetes manifests, and apply them to a temporary API server.
 	@$(BIN)/python -m k8s.check
 	@$(BIN)/python -m pytest tests/k8s/test_api_server.py -k creates_its_pods

@@ -1,6 +1,6 @@
 # Image of the router service. Build it from the repository root:
 #   docker build -f services/router/Dockerfile -t segue-router:0.0.1 .
-FROM python:3.11-slim AS build
+FROM docker.io/library/python:3.11-slim AS build
 WORKDIR /src
 RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
@@ -15,7 +15,7 @@ COPY services/__init__.py services/__init__.py
 COPY services/router services/router
 RUN pip install --no-deps . && pip check
 
-FROM python:3.11-slim
+FROM docker.io/library/python:3.11-slim
 COPY --from=build /venv /venv
 ENV PATH=/venv/bin:$PATH HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 ENV SEGUE_ROUTER_LISTEN=0.0.0.0:7000 SEGUE_ROUTER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json

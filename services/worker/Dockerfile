@@ -1,7 +1,7 @@
 # Image of the worker service. Build it from the repository root:
 #   docker build -f services/worker/Dockerfile -t segue-worker:0.0.1 .
 # For NVIDIA GPUs: --build-arg TORCH=cuda -t segue-worker-cuda:0.0.1 (several GB; the driver comes from the node).
-FROM python:3.11-slim AS build
+FROM docker.io/library/python:3.11-slim AS build
 WORKDIR /src
 RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
@@ -23,7 +23,7 @@ COPY services/__init__.py services/__init__.py
 COPY services/worker services/worker
 RUN pip install --no-deps . && pip check
 
-FROM python:3.11-slim
+FROM docker.io/library/python:3.11-slim
 COPY --from=build /venv /venv
 ENV PATH=/venv/bin:$PATH HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 # Some libraries look up the user name, and this uid has no passwd entry.

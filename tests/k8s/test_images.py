@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import tomllib
 from pathlib import Path
 
@@ -66,7 +67,9 @@ class TestImage:
 
 
 def test_all_images_share_one_base() -> None:
-    assert {base.split()[0] for service in SERVICES for base in arguments_of(service, "FROM")} == {"python:3.11-slim"}
+    assert {base.split()[0] for service in SERVICES for base in arguments_of(service, "FROM")} == {
+        "docker.io/library/python:3.11-slim"
+    }
 
 
 def test_only_the_worker_brings_torch() -> None:
@@ -76,3 +79,13 @@ def test_only_the_worker_brings_torch() -> None:
     }
     assert with_torch == {"worker"}
     assert {service for service in SERVICES if "torch" in " ".join(arguments_of(service, "RUN"))} == {"worker"}
+
+
+def test_make_builds_every_image_that_the_manifests_name() -> None:
+    command = ["make", "--dry-run", "images", "image-worker-vllm", "BUILDER=buildah", "REGISTRY=example.org"]
+    output = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    builds = dict(re.findall(r"buildah build -f (\S+) -t example.org/(\S+)", output))
+    assert all((ROOT / dockerfile).is_file() for dockerfile in builds)
+    assert builds.pop(IMAGES["vllm"]) == builds[IMAGES["worker"]].replace("worker", "worker-vllm")
+    manifests = "".join(path.read_text() for path in (ROOT / "k8s").rglob("*.yaml"))
+    assert set(builds.values()) == set(re.findall(r"image: (segue-\S+)", manifests))
