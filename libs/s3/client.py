@@ -13,13 +13,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import urllib3
 from minio import Minio
 from minio.error import S3Error
 
 from libs.s3 import minio_private
+from libs.s3.credentials import AwsCredentialChain
 from libs.s3.errors import (
     BucketMissingError,
     StoreDeniedError,
@@ -30,6 +31,9 @@ from libs.s3.errors import (
 )
 
 T = TypeVar("T")
+
+Encryption = Literal["AES256", "aws:kms"]
+"""S3's names for server-side encryption with its own keys (SSE-S3) and with a KMS key (SSE-KMS)."""
 
 LIST_PAGE_SIZE = 1_000
 """The number of entries that S3 returns per listing request."""
@@ -51,7 +55,10 @@ _DENIED_CODES = (
 
 @dataclass(frozen=True, slots=True)
 class S3Config:
-    """The location and credentials of a bucket. `endpoint` is HOST:PORT, and `secure` selects HTTPS."""
+    """The location and credentials of a bucket. `endpoint` is HOST:PORT, and `secure` selects HTTPS.
+
+    Empty keys select the AWS credential chain. Without `sse`, the bucket's default encryption applies.
+    """
 
     endpoint: str
     bucket: str
@@ -60,11 +67,13 @@ class S3Config:
     secure: bool = False
     region: str = "us-east-1"
     ca_file: str | None = None
+    sse: Encryption | None = None
+    sse_kms_key_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectStat:
-    """An object's size in bytes and its ETag."""
+    """An object's size in bytes and its ETag, which is opaque: with encryption or parts, it is not an MD5."""
 
     size: int
     etag: str
@@ -118,11 +127,15 @@ class _DeadlinePool(urllib3.PoolManager):
         self._timeout_s = timeout_s
         self.thread_state = threading.local()
 
+    def remaining_s(self) -> float:
+        """Return the time until the calling thread's deadline, or the default timeout if it has none."""
+        deadline: float | None = getattr(self.thread_state, "deadline", None)
+        return self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
+
     def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
         self, method: str, url: str, redirect: bool = True, **options: Any
     ) -> urllib3.BaseHTTPResponse:
-        deadline = getattr(self.thread_state, "deadline", None)
-        remaining_s = self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
+        remaining_s = self.remaining_s()
         idle_s = min(self._timeout_s, remaining_s)
         # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
         read_s = remaining_s if method in ("PUT", "POST") else idle_s
@@ -147,10 +160,12 @@ class S3Client:
     def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
         self._endpoint, self._bucket = config.endpoint, config.bucket
         self._http = _DeadlinePool(connections, timeout_s, config.ca_file)
+        self._write_headers = _encryption_headers(config)
         self._minio = Minio(
             config.endpoint,
             access_key=config.access_key,
             secret_key=config.secret_key,
+            credentials=None if config.access_key else AwsCredentialChain(config.region, self._http.remaining_s),
             secure=config.secure,
             region=config.region,
             http_client=self._http,
@@ -189,7 +204,9 @@ class S3Client:
     def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> str | None:
         """Write an object. Return its ETag, or None if the key exists and `overwrite` is false."""
         return self._request(
-            lambda: minio_private.put_object(self._minio, self._bucket, key, body, overwrite=overwrite),
+            lambda: minio_private.put_object(
+                self._minio, self._bucket, key, body, self._write_headers, overwrite=overwrite
+            ),
             _KEY_EXISTS_CODE,
         )
 
@@ -209,7 +226,7 @@ class S3Client:
     def create_upload(self, key: str) -> Upload:
         """Start a multipart upload. Its parts occupy storage until it is completed or aborted."""
         with _typed_errors(self._endpoint):
-            return Upload(key, minio_private.create_upload(self._minio, self._bucket, key))
+            return Upload(key, minio_private.create_upload(self._minio, self._bucket, key, self._write_headers))
 
     def upload_part(self, upload: Upload, number: int, body: memoryview) -> str:
         """Send a part, numbered from 1, and return its ETag. Sending a number again replaces that part."""
@@ -256,10 +273,20 @@ class S3Client:
             raise
 
 
+def _encryption_headers(config: S3Config) -> dict[str, str]:
+    headers = {
+        "X-Amz-Server-Side-Encryption": config.sse,
+        "X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id": config.sse_kms_key_id,
+    }
+    return {name: value for name, value in headers.items() if value}
+
+
 @contextmanager
 def _typed_errors(endpoint: str) -> Iterator[None]:
     try:
         yield
+    except StoreError:
+        raise
     except Exception as error:  # On a malformed response, minio raises arbitrary parser errors.
         raise _translate(error, endpoint) from error
 
@@ -271,6 +298,9 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
             return StoreDeniedError(endpoint, code)
         return StoreResponseError(endpoint, f"{code}: {error.message}", code)
     reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+    if isinstance(error, urllib3.exceptions.SSLError):
+        remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
+        return StoreUnavailableError(endpoint, reason, remedy=remedy)
     # urllib3 derives NewConnectionError from its timeout error, so it must be tested first.
     if isinstance(error, urllib3.exceptions.NewConnectionError):
         return StoreUnavailableError(endpoint, reason)

@@ -14,10 +14,8 @@ class StoreError(RuntimeError):
 class StoreUnavailableError(StoreError):
     """The request may succeed if it is retried. The class itself is raised for connection failures."""
 
-    def __init__(self, endpoint: str, reason: str) -> None:
-        super().__init__(
-            f"object store at {endpoint} is unavailable ({reason})", remedy="check that it is running and reachable"
-        )
+    def __init__(self, endpoint: str, reason: str, *, remedy: str = "check that it is running and reachable") -> None:
+        super().__init__(f"object store at {endpoint} is unavailable ({reason})", remedy=remedy)
 
 
 class StoreTimeoutError(StoreUnavailableError):
@@ -38,6 +36,28 @@ class StoreDeniedError(StoreError):
     def __init__(self, endpoint: str, reason: str) -> None:
         super().__init__(
             f"object store at {endpoint} denies access ({reason})", remedy="check the access key, secret key and policy"
+        )
+
+
+class CredentialsMissingError(StoreDeniedError):
+    """There are no static keys, and the AWS credential chain found no source."""
+
+    def __init__(self) -> None:
+        StoreError.__init__(
+            self,
+            "found no credentials for the object store",
+            remedy="set s3_access_key and s3_secret_key, or provide an AWS profile, role or AWS_* keys",
+        )
+
+
+class CredentialsUnavailableError(StoreUnavailableError):
+    """A source in the AWS credential chain failed or did not respond in time."""
+
+    def __init__(self, reason: str) -> None:
+        StoreError.__init__(
+            self,
+            f"cannot get AWS credentials for the object store ({reason})",
+            remedy="check the AWS_* variables, the role, and the route to STS or the credentials agent",
         )
 
 

@@ -7,7 +7,7 @@ request and raises minio's own exceptions.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 from xml.etree import ElementTree
 
@@ -18,15 +18,17 @@ from minio.helpers import md5sum_hash
 from minio.xml import Element, SubElement, findtext, getbytes
 
 
-def put_object(client: Minio, bucket: str, key: str, body: bytes | memoryview, *, overwrite: bool) -> str:
+def put_object(
+    client: Minio, bucket: str, key: str, body: bytes | memoryview, headers: Mapping[str, str], *, overwrite: bool
+) -> str:
     """Write an object and return its ETag. Without `overwrite`, an existing key fails with HTTP 412."""
     # minio annotates bodies as bytes but accepts any buffer, which saves a copy.
-    return str(client._put_object(bucket, key, cast("bytes", body), _precondition(overwrite)).etag)
+    return str(client._put_object(bucket, key, cast("bytes", body), {**headers, **_precondition(overwrite)}).etag)
 
 
-def create_upload(client: Minio, bucket: str, key: str) -> str:
-    """Start a multipart upload and return its id."""
-    return client._create_multipart_upload(bucket, key, {})
+def create_upload(client: Minio, bucket: str, key: str, headers: Mapping[str, str]) -> str:
+    """Start a multipart upload and return its id. Encryption headers apply to all of its parts."""
+    return client._create_multipart_upload(bucket, key, {**headers})
 
 
 def upload_part(client: Minio, bucket: str, key: str, upload_id: str, number: int, body: memoryview) -> str:

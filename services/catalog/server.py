@@ -40,7 +40,7 @@ log = get_logger(__name__)
 
 _STARTUP_BACKOFF = Backoff(initial_s=0.2, max_s=2.0, jitter=0.95)
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
-_STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key and s3_secret_key"
+_STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
 
 
 def unix_ms() -> int:

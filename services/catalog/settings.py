@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
-from urllib.parse import urlsplit
 
 from pydantic import Field, SecretStr, field_validator, model_validator
 
-from libs.s3.client import S3Config
+from libs.s3.client import Encryption, S3Config
+from libs.s3.settings import check_s3_settings, to_s3_config
 from libs.service.settings import Group, HttpEndpoint, ServiceSettings
 
 ETCD = Group("etcd")
@@ -51,10 +51,18 @@ class CatalogSettings(ServiceSettings):
     s3_bucket: Annotated[str, STORE] = Field(
         "segue", min_length=3, max_length=63, description="Bucket for KV cache chunks, responses and routing decisions."
     )
-    s3_access_key: Annotated[str, STORE] = Field("", description="S3 access key.")
+    s3_access_key: Annotated[str, STORE] = Field(
+        "", description="S3 access key. Without it, the AWS credential chain applies."
+    )
     s3_secret_key: Annotated[SecretStr, STORE] = Field(SecretStr(""), description="S3 secret key.")
     s3_region: Annotated[str, STORE] = Field("us-east-1", description="Region used to sign S3 requests.")
     s3_ca_file: Annotated[Path | None, STORE] = Field(None, description="PEM file of the store's private CA.")
+    s3_sse: Annotated[Encryption | None, STORE] = Field(
+        None, description="Server-side encryption to request: AES256 (SSE-S3) or aws:kms (SSE-KMS)."
+    )
+    s3_sse_kms_key_id: Annotated[str, STORE] = Field(
+        "", description="KMS key for aws:kms, in place of the store's default key."
+    )
     s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
     s3_threads: Annotated[int, STORE] = Field(16, ge=1, le=256, description="Maximum concurrent S3 requests.")
     s3_timeout_s: Annotated[float, STORE] = Field(
@@ -89,16 +97,7 @@ class CatalogSettings(ServiceSettings):
 
     def s3_config(self) -> S3Config:
         """Return the location and credentials of the bucket."""
-        url = urlsplit(self.s3_endpoint)
-        return S3Config(
-            endpoint=url.netloc,
-            bucket=self.s3_bucket,
-            access_key=self.s3_access_key,
-            secret_key=self.s3_secret_key.get_secret_value(),
-            secure=url.scheme == "https",
-            region=self.s3_region,
-            ca_file=str(self.s3_ca_file) if self.s3_ca_file else None,
-        )
+        return to_s3_config(self)
 
     @field_validator("etcd_prefix")
     @classmethod
@@ -114,4 +113,9 @@ class CatalogSettings(ServiceSettings):
                 raise ValueError(f"only one of {first} and {second} is set: set both or neither")
         if self.etcd_cert_file is not None and self.etcd_ca_file is None:
             raise ValueError("etcd_cert_file requires TLS: set etcd_ca_file too")
+        return self
+
+    @model_validator(mode="after")
+    def _check_s3(self) -> Self:
+        check_s3_settings(self)
         return self

@@ -8,6 +8,8 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
 
+from libs.s3.client import Encryption
+from libs.s3.settings import check_s3_settings
 from libs.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
 MODEL = Group("Model")
@@ -121,10 +123,18 @@ class WorkerSettings(ServiceSettings):
     s3_bucket: Annotated[str, OBJECT_STORE] = Field(
         "segue", min_length=3, max_length=63, description="Bucket that holds the KV cache chunks"
     )
-    s3_access_key: Annotated[str, OBJECT_STORE] = Field("", description="S3 access key")
+    s3_access_key: Annotated[str, OBJECT_STORE] = Field(
+        "", description="S3 access key. Without it, the AWS credential chain applies"
+    )
     s3_secret_key: Annotated[SecretStr, OBJECT_STORE] = Field(SecretStr(""), description="S3 secret key")
     s3_region: Annotated[str, OBJECT_STORE] = Field("us-east-1", description="Region used to sign S3 requests")
     s3_ca_file: Annotated[Path | None, OBJECT_STORE] = Field(None, description="PEM file of the store's private CA")
+    s3_sse: Annotated[Encryption | None, OBJECT_STORE] = Field(
+        None, description="Server-side encryption to request: AES256 (SSE-S3) or aws:kms (SSE-KMS)"
+    )
+    s3_sse_kms_key_id: Annotated[str, OBJECT_STORE] = Field(
+        "", description="KMS key for aws:kms, in place of the store's default key"
+    )
 
     upload_concurrency: Annotated[int, TRANSFER] = Field(
         4, ge=1, le=128, description="Maximum chunks being uploaded to the object store at once"
@@ -210,4 +220,9 @@ class WorkerSettings(ServiceSettings):
                 f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes; "
                 "set it higher than lanes"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_s3(self) -> Self:
+        check_s3_settings(self)
         return self

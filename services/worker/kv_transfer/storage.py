@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from urllib.parse import urlsplit
 
 import grpc
 
@@ -13,7 +12,7 @@ from libs.chunks.errors import TierError
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.continuation.layout import Layout
 from libs.controller.protocol import PrefillCost, TierCost
-from libs.s3.client import S3Config
+from libs.s3.settings import to_s3_config
 from libs.service.errors import StartError
 from libs.service.metrics import Metrics
 from libs.supervision import spawn
@@ -159,20 +158,11 @@ def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSetting
     # In each direction, one more chunk is being copied to or from the device.
     fetch_bytes = budget(settings.fetch_bytes, settings.fetch_concurrency + 1)
     staging_bytes = budget(settings.staging_bytes, settings.upload_concurrency + CACHE_THREADS + 1)
-    url = urlsplit(settings.s3_endpoint)
     ssd = None
     if settings.chunk_dir is not None:
         ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))
     return StorageSettings(
-        s3=S3Config(
-            endpoint=url.netloc,
-            bucket=settings.s3_bucket,
-            access_key=settings.s3_access_key,
-            secret_key=settings.s3_secret_key.get_secret_value(),
-            secure=url.scheme == "https",
-            region=settings.s3_region,
-            ca_file=str(settings.s3_ca_file) if settings.s3_ca_file else None,
-        ),
+        s3=to_s3_config(settings),
         ssd=ssd,
         ram_bytes=int(settings.ram_bytes),
         fill_queue_bytes=fetch_bytes,

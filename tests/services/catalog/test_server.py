@@ -90,6 +90,7 @@ async def test_start_outlasts_an_outage_after_its_first_probes(
         ({"s3_secret_key": "wrong"}, "denies access"),
         ({"s3_bucket": "never-made", "s3_create_bucket": "false"}, "has no bucket 'never-made'"),
         ({"s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": "0.5"}, "127.0.0.1:9 is unavailable"),
+        ({"s3_bucket": "without-kms", "s3_sse": "aws:kms", "startup_wait_s": "0.5"}, "KMS.*s3_sse"),
         ({"etcd_ca_file": "/nonexistent/ca.pem"}, "ca.pem cannot be read"),
     ],
 )

@@ -66,7 +66,7 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
     Raises:
         StartError: If the `device` setting is invalid.
     """
-    environment = {name: value for name, value in inherited.items() if not name.startswith("SEGUE_")}
+    environment = {name: value for name, value in inherited.items() if not name.startswith(("SEGUE_", "AWS_"))}
     if paths := environment.get("PYTHONPATH"):
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
         environment["PYTHONPATH"] = os.pathsep.join(kept)

@@ -1,0 +1,50 @@
+"""Validation of the `s3_*` settings that the worker and the catalog have in common."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Protocol
+from urllib.parse import urlsplit
+
+from pydantic import SecretStr
+
+from libs.s3.client import Encryption, S3Config
+
+
+class S3Settings(Protocol):
+    """The settings of a service that uses the bucket."""
+
+    s3_endpoint: str
+    s3_bucket: str
+    s3_access_key: str
+    s3_secret_key: SecretStr
+    s3_region: str
+    s3_ca_file: Path | None
+    s3_sse: Encryption | None
+    s3_sse_kms_key_id: str
+
+
+def check_s3_settings(settings: S3Settings) -> None:
+    """Raise `ValueError` if the settings contradict each other."""
+    if bool(settings.s3_access_key) != bool(settings.s3_secret_key.get_secret_value()):
+        raise ValueError(
+            "only one of s3_access_key and s3_secret_key is set: set both, or neither to use the AWS credential chain"
+        )
+    if settings.s3_sse_kms_key_id and settings.s3_sse != "aws:kms":
+        raise ValueError("s3_sse_kms_key_id requires SSE-KMS: set s3_sse to aws:kms too")
+
+
+def to_s3_config(settings: S3Settings) -> S3Config:
+    """Return the client's configuration."""
+    url = urlsplit(settings.s3_endpoint)
+    return S3Config(
+        endpoint=url.netloc,
+        bucket=settings.s3_bucket,
+        access_key=settings.s3_access_key,
+        secret_key=settings.s3_secret_key.get_secret_value(),
+        secure=url.scheme == "https",
+        region=settings.s3_region,
+        ca_file=str(settings.s3_ca_file) if settings.s3_ca_file else None,
+        sse=settings.s3_sse,
+        sse_kms_key_id=settings.s3_sse_kms_key_id,
+    )
