@@ -13,7 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import Any
 
-from minio.credentials import Credentials, Provider
+from minio.credentials.credentials import Credentials
+from minio.credentials.providers import Provider
 
 from libs.s3.errors import CredentialsMissingError, CredentialsUnavailableError
 
