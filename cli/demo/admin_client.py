@@ -95,7 +95,7 @@ class AdminClient:
 
     async def wait_for_worker(self, name: str, newer_than: int = 0) -> None:
         """Wait until every router can use a process of this worker whose epoch is above `newer_than`."""
-        async for _ in poll(f"every router can use {name} with an epoch above {newer_than}", timeout_s=300):
+        async for _ in poll(f"every router can use {name} with an epoch above {newer_than}", timeout_s=900):
             if min(await self._routable_epochs(name)) > newer_than:
                 return
 

@@ -17,6 +17,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import TextIO
 
+import grpc.aio
 import httpx
 
 from cli.connection import console
@@ -80,6 +81,9 @@ def run(
             report = asyncio.run(_run_scenario(spec, timeline))
     except _EXPECTED_ERRORS as error:
         _print(f"segue demo: {error}")
+        return 1
+    except grpc.aio.AioRpcError as error:
+        _print(f"segue demo: a service failed ({error.details()}); see {stem}.log")
         return 1
     except KeyboardInterrupt:
         return 130

@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.support import SEGUE
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
-from tests.support.engines import DEVICE, SLOW_GPU_PREFILL, VLLM_PYTHON
+from tests.support.engines import DEVICE, SLOW_GPU_PREFILL, VLLM_PYTHON, vllm_settings
 from tests.support.processes import run_command
 
 
@@ -32,8 +32,10 @@ async def test_demo_passes_on_vllm(tmp_path: Path, soak: bool) -> None:
     flags = ["--engine", "vllm", "--vllm-python", VLLM_PYTHON, "--device", DEVICE, "--report", str(tmp_path)]
     relaxed = {"WORKER": RELAXED_WORKER_SETTINGS | SLOW_GPU_PREFILL, "ROUTER": RELAXED_ROUTER_SETTINGS}
     env = {f"SEGUE_{service}_{name.upper()}": value for service in relaxed for name, value in relaxed[service].items()}
+    env["SEGUE_WORKER_VLLM_TIMEOUT_S"] = vllm_settings()["vllm_timeout_s"]
     result = await run_command([*SEGUE, "demo", *flags], 1_800, env=os.environ | env)
     print(result.output)
+    assert "checks passed" in result.output, "the demo did not reach its end"
     report = json.loads((tmp_path / "demo-vllm.json").read_text())
     failed = [check for check in report["checks"] if not check["passed"]]
     assert not [check for check in failed if soak or "sooner than cold" not in check["expectation"]]

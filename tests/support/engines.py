@@ -30,6 +30,7 @@ def vllm_settings(arguments: str = "") -> dict[str, str]:
         "engine": "vllm",
         "vllm_python": VLLM_PYTHON,
         "vllm_args": f"{eager} {arguments}".strip(),
+        "vllm_timeout_s": "900",  # A long prefill on a busy machine must not count as a hang.
         "device": DEVICE,
         "dtype": "float32",
         "page_size": str(VLLM_BLOCK_SIZE),
