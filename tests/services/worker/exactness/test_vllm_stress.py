@@ -15,7 +15,7 @@ from services.worker.engines.vllm.factory import load_vllm_engine
 from services.worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
-from tests.services.worker.kv_transfer.support.faults import sampled
+from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.support.engines import vllm_settings
 from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 
@@ -113,7 +113,10 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
     async with serve(ModelWorker, settings, engine, stores=True) as worker:
         traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks
         with sampled(worker.storage.tiers.store, "put", lambda: time.sleep(0.15)):
-            await asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+            clients = asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+            with stalled(worker.storage.tiers.store, "put"):  # The delay alone causes no backlog on a slow machine.
+                await until(lambda: worker.storage.checkpointer.status().deferred or clients.done())
+            await clients
             await traffic.fill_every_block()
         assert traffic.min_free_blocks <= total_blocks // 20, "the cache was nearly full"
         assert worker.storage.checkpointer.status().deferred, "checkpoints waited for the store"
