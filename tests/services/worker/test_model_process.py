@@ -106,7 +106,9 @@ async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
 
         host = int(re.search(r"starting vLLM.* pid=(\d+)", worker.output)[1])
         os.kill(host, signal.SIGSTOP)
-        assert await worker.exit_code() == 1 and "vLLM did not answer a ping" in worker.output
+        assert await worker.exit_code() == 1
+        # A checkpoint may still have been running.
+        assert re.search("vLLM did not (answer a ping|copy staging slot 0) within 20 s", worker.output), worker.output
         with pytest.raises(ProcessLookupError):
             os.kill(host, 0)
     finally:
