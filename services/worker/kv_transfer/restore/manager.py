@@ -43,6 +43,8 @@ class _Restore:
     bytes_by_tier: Counter[Tier] = field(default_factory=Counter)
 
     def record(self, chunk: LoadedChunk) -> None:
+        if chunk.tier is Tier.UNSPECIFIED:
+            return  # It lies before every window and was not read, so its tokens count for the next chunk's tier.
         self.tier_by_chunk_end.setdefault(chunk.end, chunk.tier)
         self.bytes_by_tier[chunk.tier] += chunk.bytes
 
