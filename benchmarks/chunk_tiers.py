@@ -26,7 +26,7 @@ from libs.chunks.tiers.ssd import SsdTier
 from libs.chunks.tiers.ssd_files import drop_page_cache
 from libs.continuation import chain
 from libs.continuation.keys import ObjectKey
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 from tests.support.servers import BackgroundSupervisor
 
 CONNECTIONS = 8

@@ -22,8 +22,8 @@ from libs.continuation.keys import parse_key
 from libs.continuation.objects import open_by_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.s3.async_client import AsyncS3Client
-from libs.s3.client import S3Config
 from libs.s3.errors import StoreError
+from libs.s3.settings import S3Config
 from libs.service.settings import SettingsError, load
 from services.catalog.parallel import batched, gather
 from services.catalog.settings import CatalogSettings

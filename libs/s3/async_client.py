@@ -10,8 +10,9 @@ from contextlib import closing
 from functools import partial
 from typing import TypeVar
 
-from libs.s3.client import LIST_PAGE_SIZE, ListedObject, ObjectStat, S3Client, S3Config, Upload
+from libs.s3.client import LIST_PAGE_SIZE, ListedObject, ObjectStat, S3Client, Upload
 from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError
+from libs.s3.settings import S3Config
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import islice
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 import urllib3
 from minio import Minio
@@ -29,11 +29,9 @@ from libs.s3.errors import (
     StoreTimeoutError,
     StoreUnavailableError,
 )
+from libs.s3.settings import S3Config
 
 T = TypeVar("T")
-
-Encryption = Literal["AES256", "aws:kms"]
-"""S3's names for server-side encryption with its own keys (SSE-S3) and with a KMS key (SSE-KMS)."""
 
 LIST_PAGE_SIZE = 1_000
 """The number of entries that S3 returns per listing request."""
@@ -51,24 +49,6 @@ _DENIED_CODES = (
     "RequestTimeTooSkewed",
     "SignatureDoesNotMatch",
 )
-
-
-@dataclass(frozen=True, slots=True)
-class S3Config:
-    """The location and credentials of a bucket. `endpoint` is HOST:PORT, and `secure` selects HTTPS.
-
-    Empty keys select the AWS credential chain. Without `sse`, the bucket's default encryption applies.
-    """
-
-    endpoint: str
-    bucket: str
-    access_key: str = field(repr=False)
-    secret_key: str = field(repr=False)
-    secure: bool = False
-    region: str = "us-east-1"
-    ca_file: str | None = None
-    sse: Encryption | None = None
-    sse_kms_key_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

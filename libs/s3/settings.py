@@ -1,14 +1,34 @@
-"""Validation of the `s3_*` settings that the worker and the catalog have in common."""
+"""The client's configuration, and validation of the `s3_*` settings that the worker and the catalog have in common."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Literal, Protocol
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 
-from libs.s3.client import Encryption, S3Config
+Encryption = Literal["AES256", "aws:kms"]
+"""S3's names for server-side encryption with its own keys (SSE-S3) and with a KMS key (SSE-KMS)."""
+
+
+@dataclass(frozen=True, slots=True)
+class S3Config:
+    """The location and credentials of a bucket. `endpoint` is HOST:PORT, and `secure` selects HTTPS.
+
+    Empty keys select the AWS credential chain. Without `sse`, the bucket's default encryption applies.
+    """
+
+    endpoint: str
+    bucket: str
+    access_key: str = field(repr=False)
+    secret_key: str = field(repr=False)
+    secure: bool = False
+    region: str = "us-east-1"
+    ca_file: str | None = None
+    sse: Encryption | None = None
+    sse_kms_key_id: str = ""
 
 
 class S3Settings(Protocol):

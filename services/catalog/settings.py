@@ -7,8 +7,7 @@ from typing import Annotated, ClassVar, Self
 
 from pydantic import Field, SecretStr, field_validator, model_validator
 
-from libs.s3.client import Encryption, S3Config
-from libs.s3.settings import check_s3_settings, to_s3_config
+from libs.s3.settings import Encryption, S3Config, check_s3_settings, to_s3_config
 from libs.service.settings import Group, HttpEndpoint, ServiceSettings
 
 ETCD = Group("etcd")

@@ -8,8 +8,7 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
 
-from libs.s3.client import Encryption
-from libs.s3.settings import check_s3_settings
+from libs.s3.settings import Encryption, check_s3_settings
 from libs.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
 MODEL = Group("Model")

@@ -23,8 +23,9 @@ from k8s.rules import Rendering, environment
 from libs.chunks.tiers.object_store import ObjectStoreTier
 from libs.continuation.keys import parse_key
 from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import S3Client, S3Config
+from libs.s3.client import S3Client
 from libs.s3.errors import StoreDeniedError
+from libs.s3.settings import S3Config
 from libs.service.settings import load
 from services.catalog.etcd.client import Tls
 from services.catalog.etcd.errors import EtcdError

@@ -41,8 +41,9 @@ from libs.chunks.tiers.base import ObjectBuffer, OwnedBuffer, Parts, StoredObjec
 from libs.continuation.errors import ObjectError
 from libs.continuation.keys import ObjectKey
 from libs.counters import counter
-from libs.s3.client import S3Client, S3Config
+from libs.s3.client import S3Client
 from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
+from libs.s3.settings import S3Config
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 
 CACHE_THREADS = 2
 """Captured chunks that are written to RAM and SSD concurrently."""

@@ -13,8 +13,9 @@ import pytest
 from minio import Minio
 
 from libs.s3.async_client import AsyncS3Client
-from libs.s3.client import ObjectStat, S3Client, S3Config, Upload
+from libs.s3.client import ObjectStat, S3Client, Upload
 from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
+from libs.s3.settings import S3Config
 
 
 @pytest.fixture

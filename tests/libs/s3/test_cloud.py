@@ -26,9 +26,9 @@ from cli.certificates import Authority
 from cli.embedded.minio import MinioServer
 from libs.s3 import credentials
 from libs.s3.async_client import AsyncS3Client
-from libs.s3.client import Encryption, S3Client, S3Config
+from libs.s3.client import S3Client
 from libs.s3.errors import CredentialsMissingError, CredentialsUnavailableError, StoreDeniedError, StoreError
-from libs.s3.settings import to_s3_config
+from libs.s3.settings import Encryption, S3Config, to_s3_config
 from services.catalog.settings import CatalogSettings
 from services.worker.settings import WorkerSettings
 from tests.support.servers import BackgroundSupervisor

@@ -102,7 +102,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
         ("catalog", "catalog unavailable at 127.0.0.1:1"),
         ("folder", "tokenizer.json does not exist"),
         ("template", "chat_template names 'other'"),
-        ("keys", "holds no keys"),
+        ("keys", "has no table `keys`"),
     ],
 )
 @pytest.mark.slow

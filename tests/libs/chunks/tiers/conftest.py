@@ -11,7 +11,7 @@ from minio import Minio
 from libs.chunks.tiers.object_store import ObjectStoreTier
 from libs.chunks.tiers.ram import RamTier
 from libs.chunks.tiers.ssd import SsdTier
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 from tests.libs.chunks.peers import ServedPeer
 
 

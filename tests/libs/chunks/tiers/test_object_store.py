@@ -26,7 +26,8 @@ from libs.chunks.tiers.object_store import ObjectStoreTier
 from libs.chunks.verification import open_verified
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import LayerGroup
-from libs.s3.client import S3Client, S3Config
+from libs.s3.client import S3Client
+from libs.s3.settings import S3Config
 from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.libs.chunks.samples import sample
 from tests.support.fault_proxy import Direction

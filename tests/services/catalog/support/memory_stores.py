@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
-from libs.s3.client import ListedObject, ObjectStat, S3Config, Upload
+from libs.s3.client import ListedObject, ObjectStat, Upload
+from libs.s3.settings import S3Config
 from services.catalog.etcd.client import EtcdClient
 from services.catalog.etcd.transaction import (
     MAX_OPERATIONS,

@@ -24,7 +24,7 @@ from cli.embedded.models import DEMO_MODEL, default_cache
 from libs.continuation.objects import view_object
 from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import Sampling, Tier
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 from services.worker.engines.native.model.families import FAMILIES
 from services.worker.engines.vllm.engine import VllmEngine
 from services.worker.engines.vllm.factory import load_vllm_engine

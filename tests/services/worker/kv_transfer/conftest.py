@@ -10,7 +10,7 @@ import pytest
 
 from libs.contracts.segue.v1 import catalog_pb2 as pb
 from libs.controller.catalog_facts import ChunkEntry
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 from tests.services.catalog.support.server import catalog_settings, running_catalog
 from tests.services.worker.kv_transfer.support.fake_engine import Model
 from tests.services.worker.kv_transfer.support.faults import RawBucket

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from libs.chunks.tiers import object_store, ssd, ssd_files
-from libs.s3.client import S3Client, S3Config
+from libs.s3.client import S3Client
+from libs.s3.settings import S3Config
 from services.worker.kv_transfer.catalog.client import CatalogClient
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens

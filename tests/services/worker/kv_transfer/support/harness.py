@@ -17,7 +17,7 @@ from libs.contracts.segue.v1 import catalog_pb2_grpc
 from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import AssignmentId, PrefillCost, Tier
 from libs.controller.wire.convert import from_proto
-from libs.s3.client import S3Config
+from libs.s3.settings import S3Config
 from libs.service.channel import open_channel
 from libs.service.transport import Transport
 from services.worker.engines.base import CheckpointRange, ChunkLoad, GroupRange
