@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -58,4 +59,9 @@ def test_documented_overlay_selects_the_worker_image_for_its_device(tmp_path: Pa
     (overlay / "kustomization.yaml").write_text(example.replace("../production", base))
     (worker,) = (manifest for manifest in render(overlay) if manifest["kind"] == "StatefulSet")
     assert worker["spec"]["template"]["spec"]["containers"][0]["image"] == f"YOUR-REGISTRY/{image}:0.0.1"
-    assert f"-t {image}:0.0.1" in page.replace("$service", "worker"), "the page must say how to build that image"
+    builds = [
+        subprocess.check_output([*line.partition("#")[0].split(), "--dry-run", "BUILDER=docker"], cwd=ROOT, text=True)
+        for line in page.splitlines()
+        if line.startswith("make images")
+    ]
+    assert any(f"/{image}:0.0.1" in build for build in builds), "the page must say how to build that image"
