@@ -94,3 +94,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     counts = count_unsupported(str(report.longrepr) for report in terminalreporter.stats.get("skipped", ()))
     for reason, count in counts.items():
         terminalreporter.write_line(f"unsupported here: {reason} ({count})")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_shutdown_watchdog() -> Iterator[None]:
+    """A service that stops inside the test process would otherwise end that process a minute later."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("libs.service.lifecycle._exit_after", lambda _: None)
+        yield

@@ -34,7 +34,6 @@ def crash(*_: object) -> NoReturn:
 )
 @pytest.mark.slow
 async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-    monkeypatch.setattr(lifecycle, "_exit_after", lambda _: None)
     monkeypatch.setattr(lifecycle, "_freeze_heap", lambda: None)
     built: list[Ingress] = []
 
