@@ -115,17 +115,19 @@ class _DeadlinePool(urllib3.PoolManager):
     def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
         self, method: str, url: str, redirect: bool = True, **options: Any
     ) -> urllib3.BaseHTTPResponse:
+        try:
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+        except urllib3.exceptions.ProtocolError:
+            # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
+            # so after a refusal. Every request of this client is safe to repeat, so send it once on a new connection.
+            self.clear()
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+
+    def _timeout(self, method: str) -> urllib3.Timeout:
         remaining_s = self.remaining_s()
         idle_s = min(self._timeout_s, remaining_s)
         # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
-        read_s = remaining_s if method in ("PUT", "POST") else idle_s
-        options["timeout"] = urllib3.Timeout(connect=idle_s, read=read_s)
-        response = super().urlopen(method, url, redirect, **options)
-        if response.status == 412:
-            # After refusing a conditional write, MinIO closes the connection without announcing it. The next request
-            # on that connection could be reset, so discard the idle connections.
-            self.clear()
-        return response
+        return urllib3.Timeout(connect=idle_s, read=remaining_s if method in ("PUT", "POST") else idle_s)
 
 
 class S3Client:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
@@ -16,6 +17,7 @@ from libs.s3.async_client import AsyncS3Client
 from libs.s3.client import ObjectStat, S3Client, Upload
 from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
 from libs.s3.settings import S3Config
+from tests.support.fault_proxy import FaultProxy
 
 
 @pytest.fixture
@@ -134,3 +136,24 @@ def test_request_after_a_refused_conditional_write_succeeds(client: S3Client) ->
     for _ in range(100):
         assert client.put("key", b"data", overwrite=False) is None
         assert client.stat("key") == ObjectStat(4, etag)
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+async def test_request_survives_the_loss_of_a_kept_alive_connection(
+    config: S3Config, client: S3Client, method: str
+) -> None:
+    class HealOnReconnect(FaultProxy):
+        async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self.heal()
+            await super()._on_connection(reader, writer)
+
+    host, port = config.endpoint.split(":")
+    async with HealOnReconnect(host, int(port)) as proxy:
+        proxied = AsyncS3Client(replace(config, endpoint=proxy.address), timeout_s=60)
+        await proxied.put("key", b"old")
+        proxy.cut_after(0)  # The connection looks healthy until it is used again.
+        if method == "PUT":
+            await proxied.put("key", b"new")
+        assert await proxied.read("key") == (b"new" if method == "PUT" else b"old")
+        assert proxy.accepted == 2
+        await proxied.close()
