@@ -89,6 +89,8 @@ class Grammar:
         bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
         # Padded logits have no token, and `count` fills their places with zeros.
         allowed = np.unpackbits(bits, count=max(self._vocab, self._tokenizer.vocab_size), bitorder="little").view(bool)
+        if np.count_nonzero(allowed) == 1:
+            self._correct_forced_token(allowed)
         # The request decides which tokens end the output, not the tokenizer.
         allowed[self._tokenizer.eos_tokens] = False
         if self._matcher.is_accepting():
@@ -97,3 +99,14 @@ class Grammar:
         if self._matcher.is_error() or not allowed.any():
             raise InvalidJobError("the grammar allows no next token, or is too complex to evaluate; simplify it")
         return allowed
+
+    def _correct_forced_token(self, allowed: Mask) -> None:
+        """Replace the only allowed token with the next byte of dictated text, if the grammar would reject that token.
+
+        llguidance tokenizes text that a grammar dictates. The tokenizer may read an added token such as `<b>` into it,
+        or normalize it, and the result then no longer matches the grammar.
+        """
+        token = int(allowed.argmax())
+        if not self._matcher.validate_tokens([token]) and (dictated := self._matcher.compute_ff_bytes()):
+            allowed[token] = False
+            allowed[self._tokenizer.tokenize_bytes(dictated[:1])] = True

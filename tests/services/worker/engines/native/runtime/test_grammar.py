@@ -43,6 +43,14 @@ def test_json_is_valid_and_resumes_at_any_token(harness: Harness, tokenizer: LLT
         assert harness.run(job) == [output[cut]]
 
 
+@pytest.mark.parametrize("text", ["a<start_of_turn>b", "<eos>"])
+def test_dictated_text_may_spell_a_control_token(harness: Harness, tokenizer: LLTokenizer, text: str) -> None:
+    sampling = Sampling(grammar=f'start: "{text}"')
+    *output, stop = harness.run(harness.job("a", [2], 40, sampling, stop=(1, 5)))
+    assert tokenizer.decode_str(output) == text and stop in (1, 5)
+    assert not any(map(tokenizer.is_special_token, output))
+
+
 @pytest.mark.parametrize("vocab", [500, 512, 600])
 def test_the_mask_fits_the_logits_and_the_stop_tokens(harness: Harness, tokenizer: LLTokenizer, vocab: int) -> None:
     request = harness.job("a", [2], 1, ANY_TEXT, stop=(4, 5, 9_999)).request
