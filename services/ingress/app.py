@@ -79,7 +79,9 @@ async def _readyz(api: ApiContext, _exchange: Exchange) -> JsonResponse:
 async def _unknown_route(request: Request, exception: Exception) -> responses.Response:
     """Give Starlette's 404 and 405 responses the OpenAI error format."""
     assert isinstance(exception, HTTPException)
-    message = f"{request.method} {request.url.path} is not served here."
+    message = f"{request.method} {request.url.path} is not served here. GET /openapi.json lists the routes."
+    if exception.status_code == 404:
+        message += " The base URL ends in /v1 for OpenAI's clients, but not for Anthropic's."
     error = ApiError(exception.status_code, message, code="unknown_url")
     headers = {**(exception.headers or {}), "x-request-id": new_request_id()}
     return responses.JSONResponse(error.body(), error.status, headers)

@@ -122,7 +122,7 @@ def _unknown_paths(body: Body, prefix: str) -> Iterator[str]:
     for name, value in vars(body).items():
         if isinstance(value, Body):
             yield from _unknown_paths(value, f"{prefix}{name}.")
-        elif isinstance(value, list) and value and isinstance(value[0], Body):
+        elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
             for item in value:
                 if isinstance(item, Body):
                     yield from _unknown_paths(item, f"{prefix}{name}[].")
@@ -141,7 +141,9 @@ def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
             path, first = other_path, problem
     if first["type"] == "missing":
         return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
-    reasons = sorted({_reason(problem) for other, problem in problems if other == path})
+    at_path = [problem for other, problem in problems if other == path]
+    of_right_type = [problem for problem in at_path if not problem["type"].endswith("_type")]
+    reasons = sorted({_reason(problem) for problem in of_right_type or at_path})
     return bad_request(f"Invalid '{path or 'body'}': {'; or '.join(reasons)}.", path or None, "invalid_value")
 
 

@@ -101,6 +101,11 @@ async def test_a_wrong_type_is_described_without_class_names(harness: Harness) -
     assert error["message"] == "Invalid 'response_format': Input should be an object."
 
 
+async def test_a_bad_value_of_the_right_type_is_not_blamed_on_its_type(harness: Harness) -> None:
+    error = error_of(await harness.http.post("/v1/chat/completions", json=CHAT | {"stop": ""}))
+    assert error["message"] == "Invalid 'stop': String should have at least 1 character."
+
+
 async def test_missing_fields(harness: Harness) -> None:
     assert error_of(await harness.http.post("/v1/chat/completions", json={"model": "m"}))["param"] == "messages"
     assert error_of(await harness.http.post("/v1/completions", json={"model": "m"}))["param"] == "prompt"
@@ -142,6 +147,11 @@ async def test_unknown_model_and_paths(harness: Harness) -> None:
     error_of(await harness.http.get("/v1/models/org/nope"), 404)
     error_of(await harness.http.get("/v1/nothing"), 404)
     error_of(await harness.http.get("/v1/completions"), 405)
+
+
+@pytest.mark.parametrize("path", ["/chat/completions", "/v1/v1/messages"])
+async def test_a_wrong_base_url_is_explained(harness: Harness, path: str) -> None:
+    assert "base URL" in error_of(await harness.http.post(path, json=CHAT), 404)["message"]
 
 
 async def test_prompt_plus_max_tokens_must_fit_the_context(harness: Harness) -> None:

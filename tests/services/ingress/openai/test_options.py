@@ -166,6 +166,12 @@ async def test_unknown_fields_are_named_in_a_header(harness: Harness, stream: bo
     assert len(flooded.headers[IGNORED_FIELDS_HEADER]) < 2_000
 
 
+async def test_an_unknown_field_is_named_after_a_part_that_is_a_string(harness: Harness) -> None:
+    content = ["a", {"type": "text", "text": "b", "mood": 1}]
+    response = await harness.chat("", messages=[{"role": "user", "content": content}])
+    assert response.headers[IGNORED_FIELDS_HEADER] == "messages[].content[].mood"
+
+
 async def test_detokenize_inverts_tokenize(harness: Harness) -> None:
     tokenized = (await harness.http.post("/tokenize", json={"prompt": "the é", "return_token_strs": True})).json()
     assert (tokenized["token_strs"][:2], tokenized["max_model_len"]) == (["<bos>", "the"], CONTEXT)
