@@ -187,7 +187,7 @@ class ChatBody(GenerationBody, TemplateFields):
     messages: Items[ChatMessage] = Field(min_length=1)
     max_tokens: int | None = Field(None, ge=1)
     max_completion_tokens: int | None = Field(None, ge=1)
-    logprobs: bool = False
+    logprobs: bool = Field(False, strict=False)  # Clients confuse it with the number that completions take.
     top_logprobs: TopLogprobs = 0
     tool_choice: (
         Literal["auto", "none", "required"] | Annotated[ChatToolChoice, only_types("function", "allowed_tools")]

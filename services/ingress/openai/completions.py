@@ -7,7 +7,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Annotated, Any, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from services.ingress.http.endpoint import Exchange, JsonResponse
 from services.ingress.http.fields import Items, invalid, unsupported
@@ -42,6 +42,12 @@ class CompletionBody(GenerationBody):
     best_of: int | None = Field(None, ge=1)
     suffix: Annotated[Any, unsupported("the prompt itself must use the model's format for insertions", "")] = None
     prompt_embeds: Annotated[Any, unsupported("a prompt must be text or token ids")] = None
+
+    @field_validator("logprobs", mode="before")
+    @classmethod
+    def _convert_switch(cls, value: object) -> object:
+        """Accept the boolean that chats take, as vLLM does."""
+        return (int(value) or None) if isinstance(value, bool) else value
 
     @model_validator(mode="after")
     def _check_counts(self) -> Self:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from services.ingress.http.fields import Body, Items, Metadata, invalid, unsupported
 from services.ingress.inference.request import (
@@ -105,6 +105,12 @@ class GenerationBody(OutputFormatFields):
         if isinstance(value, dict) and len(value) > _MAX_BIASED_TOKENS:
             raise invalid(f"it has {len(value)} entries; the limit is {_MAX_BIASED_TOKENS}")
         return value
+
+    @field_validator("prompt_logprobs")
+    @classmethod
+    def _ignore_zero_in_a_stream(cls, value: int | None, info: ValidationInfo) -> int | None:
+        """A stream has no place for prompt logprobs, but vLLM accepts 0 there."""
+        return None if value == 0 and info.data.get("stream") else value
 
     @model_validator(mode="after")
     def _check_streaming(self) -> Self:

@@ -250,6 +250,24 @@ async def test_variant_spelling_equals_the_standard_one(harness: Harness, varian
     assert seen == (await observe(harness, "chat/completions", standard))[1]
 
 
+@pytest.mark.parametrize(
+    ("api", "variant", "standard"),
+    [
+        ("chat/completions", {"logprobs": 0}, {}),
+        ("chat/completions", {"logprobs": 1}, {"logprobs": True}),
+        ("completions", {"logprobs": False}, {}),
+        ("completions", {"logprobs": True}, {"logprobs": 1}),
+        *((api, {"stream": True, "prompt_logprobs": 0}, {"stream": True}) for api in BASE),
+    ],
+)
+async def test_logprobs_are_spelt_as_loosely_as_in_vllm(
+    harness: Harness, api: str, variant: Json, standard: Json
+) -> None:
+    response, seen = await observe(harness, api, variant)
+    assert_valid(response)
+    assert seen == (await observe(harness, api, standard))[1]
+
+
 def field_paths(annotation: Any, prefix: str = "") -> Iterator[str]:
     """Walk one of the package's request types. A union's `type` tag is tested with the field that it selects."""
     if is_typeddict(annotation):
