@@ -15,16 +15,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import product
 
 import numpy as np
+import numpy.typing as npt
 import torch
-from torch import Tensor
 
 from libs.chunks.cost import CostMeter, ReadCost
 from libs.continuation.objects import ObjectView
 from libs.paging.tables import GroupPages
-from services.worker.engines.native.attention.kv_cache import KVCache
+from services.worker.engines.native.attention.kv_cache import HostTensors, KVCache, tensor_names
 
 _INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
 _PROBE_BYTES = 4 << 20
@@ -32,23 +31,22 @@ _RING_BUFFERS = 4
 
 
 @dataclass(frozen=True, slots=True)
-class TensorSlice:
-    """Consecutive tokens of one layer's keys (`kind` "k") or values ("v"), and their destination.
+class Fragment:
+    """The same consecutive tokens of some of an object's tensors, and their destination.
 
     Attributes:
-        data: A host tensor of shape `[tokens, kv_heads, head_dim]`.
+        tensors: The bytes to copy.
         pages: The destination pages, in token order.
         offset: The slot of the first token in the first page.
     """
 
-    kind: str
-    layer: int
-    data: Tensor
+    tensors: HostTensors
     pages: tuple[int, ...]
     offset: int
 
-
-Fragment = list[TensorSlice]
+    @property
+    def nbytes(self) -> int:
+        return sum(rows.nbytes for rows in self.tensors.values())
 
 
 def split_object(view: ObjectView, target: GroupPages, page_size: int, max_bytes: int) -> Iterator[Fragment]:
@@ -63,36 +61,32 @@ def split_object(view: ObjectView, target: GroupPages, page_size: int, max_bytes
             f"range [{target.start}, {target.end}) does not fit {len(target.pages)} pages of {page_size} tokens "
             f"and an object that starts at {view.metadata.start}"
         )
-    slice_tokens = max(1, max_bytes // view.group.tensor_bytes_per_token)
-    fragment: Fragment = []
-    size = 0
-    for layer, kind, start in product(view.group.layers, "kv", range(0, tokens, slice_tokens)):
-        end = min(start + slice_tokens, tokens)
-        data = _tensor(view, f"{kind}.{layer}")[first_row + start : first_row + end]
-        if fragment and size + data.nbytes > max_bytes:
-            yield fragment
-            fragment, size = [], 0
+    token_bytes = view.group.tensor_bytes_per_token
+    tensors = [
+        (name, np.frombuffer(view.raw(name), np.uint8).reshape(-1, token_bytes)) for name in tensor_names(view.group)
+    ]
+    max_tokens = max(1, max_bytes // token_bytes)
+    max_tensors = max(1, max_tokens // tokens)
+    for start in range(0, tokens, max_tokens):
+        end = min(start + max_tokens, tokens)
         pages = target.pages[start // page_size : math.ceil(end / page_size)]
-        fragment.append(TensorSlice(kind, layer, data, pages, start % page_size))
-        size += data.nbytes
-    yield fragment
-
-
-def _tensor(view: ObjectView, name: str) -> Tensor:
-    if view.slot(name).dtype == "bfloat16":  # NumPy has no such type.
-        return torch.from_numpy(view.array(name).view(np.int16)).view(torch.bfloat16)
-    return torch.from_numpy(view.array(name))
+        for first in range(0, len(tensors), max_tensors):
+            batch = tensors[first : first + max_tensors]
+            yield Fragment(
+                {name: rows[first_row + start : first_row + end] for name, rows in batch}, pages, start % page_size
+            )
 
 
 class PinnedRing:
     """A ring of `count` page-locked host buffers of `size` bytes. Tests without a GPU pass `pin=False`."""
 
     def __init__(self, count: int, size: int, pin: bool = True) -> None:
-        self._buffers = [torch.empty(size, dtype=torch.uint8, pin_memory=pin) for _ in range(count)]
+        self._pin = pin
+        self._buffers = [self._allocate(size) for _ in range(count)]
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="stage")
 
     def stage(self, fragments: Iterable[Fragment]) -> Iterator[Fragment]:
-        """Yield a pinned copy of each fragment, which is valid until the next one is requested."""
+        """Yield a pinned copy of each fragment. Its upload must have finished before the next one is requested."""
         pending: deque[Future[Fragment]] = deque()
         try:
             for number, fragment in enumerate(fragments):
@@ -105,14 +99,15 @@ class PinnedRing:
             wait(pending)  # The caller may free the source object next.
 
     def _copy(self, fragment: Fragment, index: int) -> Fragment:
-        sizes, buffer = [part.data.nbytes for part in fragment], self._buffers[index]
-        if sum(sizes) > len(buffer):  # A single token can exceed the fragment size.
-            buffer = self._buffers[index] = torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=buffer.is_pinned())
-        staged = []
-        for part, raw in zip(fragment, buffer[: sum(sizes)].split_with_sizes(sizes), strict=True):
-            raw.numpy()[:] = part.data.view(torch.uint8).numpy().ravel()  # PyTorch's copy would start more threads.
-            staged.append(replace(part, data=raw.view(part.data.dtype).view(part.data.shape)))
-        return staged
+        if fragment.nbytes > len(self._buffers[index]):  # A single token can exceed the fragment size.
+            self._buffers[index] = self._allocate(fragment.nbytes)
+        sources = list(fragment.tensors.values())
+        staged = self._buffers[index][: fragment.nbytes].reshape(len(sources), *sources[0].shape)
+        np.stack(sources, out=staged)  # PyTorch's copy would start more threads.
+        return replace(fragment, tensors=dict(zip(fragment.tensors, staged, strict=True)))
+
+    def _allocate(self, size: int) -> npt.NDArray[np.uint8]:
+        return torch.empty(size, dtype=torch.uint8, pin_memory=self._pin).numpy()
 
     def close(self) -> None:
         self._executor.shutdown()
@@ -148,10 +143,8 @@ class Uploader:
             for fragment in self._ring.stage(fragments) if self._ring else fragments:
                 if abort.is_set():
                     return
-                for part in fragment:
-                    keys, values = (part.data, None) if part.kind == "k" else (None, part.data)
-                    self._kv.write(target.group, part.pages, part.offset, part.layer, keys=keys, values=values)
-                    size += part.data.nbytes
+                self._kv.write(target.group, fragment.pages, fragment.offset, fragment.tensors)
+                size += fragment.nbytes
         self.meter.observe(size, (time.monotonic() - started) * 1e3)
 
     async def probe(self) -> None:
@@ -160,12 +153,13 @@ class Uploader:
 
     def _probe(self) -> None:
         group = self._kv.layout.groups[0]
-        zeros = torch.zeros_like(self._kv.keys[group.layers[0]][0], device="cpu")
-        for count in (1, 1, _PROBE_BYTES // zeros.nbytes):
+        zeros = np.zeros((self._kv.page_size, group.tensor_bytes_per_token), np.uint8)
+        page = Fragment(dict.fromkeys(tensor_names(group), zeros), (0,), 0)
+        for count in (1, 1, math.ceil(_PROBE_BYTES / page.nbytes)):
             started = time.monotonic()
             for _ in range(count):
-                self._kv.write(group.name, (0,), 0, group.layers[0], keys=zeros)
-            self.meter.observe(count * zeros.nbytes, (time.monotonic() - started) * 1e3)
+                self._kv.write(group.name, page.pages, page.offset, page.tensors)
+            self.meter.observe(count * page.nbytes, (time.monotonic() - started) * 1e3)
 
     def close(self) -> None:
         """Wait for the current upload and drop the queued ones. No page is written afterwards."""

@@ -4,16 +4,18 @@ Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, pa
 with the same window and shape form a layer group and use the same page ids. `libs.paging` allocates those ids.
 
 Checkpoints and restores copy pages on other threads during forward passes. That is safe because a page has one writer
-at a time and computed tokens never change. On CUDA the copies use a low-priority stream. On a CPU they use NumPy,
-because PyTorch would start a second OpenMP thread pool, and two pools that spin on the same cores run ten times slower.
+at a time and computed tokens never change. On CUDA each direction has its own low-priority stream, which a call
+synchronizes once. On a CPU the copies use NumPy, because PyTorch would start a second OpenMP thread pool, and two pools
+that spin on the same cores run ten times slower.
 
 The tensors start as zeros, because a NaN in an unused slot would pass through the attention mask.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import cast
 
 import numpy as np
@@ -25,8 +27,8 @@ from libs.continuation.layout import LayerGroup, Layout
 from libs.paging.tables import GroupPages
 from services.worker.engines.base import GroupKV
 
-LayerKV = tuple[Tensor, Tensor]
-"""Keys and values of one layer, each `[tokens, kv_heads, head_dim]`, contiguous, on the host."""
+HostTensors = dict[str, npt.NDArray[np.uint8]]
+"""Contiguous `[tokens, bytes per token]` arrays, named as in a stored object: `k.<layer>` and `v.<layer>`."""
 
 
 def split_budget(
@@ -82,61 +84,81 @@ class KVCache:
             for layer in group.layers:
                 self.keys[layer] = torch.zeros(shape, dtype=dtype, device=device)
                 self.values[layer] = torch.zeros(shape, dtype=dtype, device=device)
-        # Priority 0 is the lowest. The step loop's stream has -1.
-        self._copy_stream = torch.cuda.Stream(device, priority=0) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
+        self._tensors = {f"k.{layer}": tensor for layer, tensor in self.keys.items()}
+        self._tensors |= {f"v.{layer}": tensor for layer, tensor in self.values.items()}
+        self._arrays: HostTensors = {}
+        self._read_stream: torch.cuda.Stream | None = None
+        self._write_stream: torch.cuda.Stream | None = None
+        if device.type == "cuda":
+            # Priority 0 is the lowest. The step loop's stream has -1.
+            self._read_stream = torch.cuda.Stream(device, priority=0)  # type: ignore[no-untyped-call]
+            self._write_stream = torch.cuda.Stream(device, priority=0)  # type: ignore[no-untyped-call]
+        else:
+            self._arrays = {name: tensor.view(torch.uint8).numpy() for name, tensor in self._tensors.items()}
 
     @property
     def bytes(self) -> int:
         """Total size of the tensors."""
         return sum(tensor.nbytes for tensor in (*self.keys.values(), *self.values.values()))
 
-    def read(self, group: str, pages: Sequence[int], offset: int, num_tokens: int) -> dict[int, LayerKV]:
-        """Copy tokens to the host, and return the keys and values of each layer in the group."""
-        self.check_range(group, pages, offset, num_tokens)
-        return {
-            layer: (
-                self._read(self.keys[layer], pages, offset, num_tokens),
-                self._read(self.values[layer], pages, offset, num_tokens),
-            )
-            for layer in self.layout.group(group).layers
-        }
+    def read(self, group: str, pages: Sequence[int], offset: int, num_tokens: int) -> HostTensors:
+        """Copy tokens to the host, and return the keys and values of every layer in the group."""
+        blocks, block_bytes = self._blocks(group, pages, offset, num_tokens)
+        spec = self.layout.group(group)
+        names = tensor_names(spec)
+        shape = (len(names), len(blocks), block_bytes)
+        if self._read_stream is None:
+            host = np.empty(shape, np.uint8)
+            for name, target in zip(names, host, strict=True):
+                # The ids are already checked, and the default mode would copy through a temporary array.
+                self._arrays[name].reshape(-1, block_bytes).take(blocks, axis=0, out=target, mode="clip")
+        else:
+            pinned = torch.empty(shape, dtype=torch.uint8, pin_memory=self.device.type == "cuda")
+            with _run_on(self._read_stream):
+                index = torch.from_numpy(blocks).to(self.device, non_blocking=True)
+                for name, row in zip(names, pinned, strict=True):
+                    gathered = self._device_blocks(name, block_bytes).index_select(0, index)
+                    row.copy_(gathered.view(torch.uint8), non_blocking=True)
+            host = pinned.numpy()
+        return dict(zip(names, host.reshape(len(names), num_tokens, spec.tensor_bytes_per_token), strict=True))
 
     def export(self, source: GroupPages) -> GroupKV:
         """Copy a token range to host buffers for a checkpoint."""
-        layers = self.read(source.group, source.pages, 0, source.end - source.start)
-        return GroupKV(
-            {layer: _host_view(keys).data for layer, (keys, _) in layers.items()},
-            {layer: _host_view(values).data for layer, (_, values) in layers.items()},
-        )
+        tensors = self.read(source.group, source.pages, 0, source.end - source.start)
+        layers = self.layout.group(source.group).layers
+        return GroupKV(*({layer: tensors[f"{kind}.{layer}"].data for layer in layers} for kind in "kv"))
 
-    def write(
-        self,
-        group: str,
-        pages: Sequence[int],
-        offset: int,
-        layer: int,
-        *,
-        keys: Tensor | None = None,
-        values: Tensor | None = None,
-    ) -> None:
-        """Copy one layer's keys, values or both from host tensors of shape `[tokens, kv_heads, head_dim]`."""
-        for source, target in ((keys, self.keys[layer]), (values, self.values[layer])):
-            if source is not None:
-                self.check_range(group, pages, offset, source.shape[0])
-                self._write(target, pages, offset, source)
+    def write(self, group: str, pages: Sequence[int], offset: int, tensors: HostTensors) -> None:
+        """Copy the same tokens of one or more of a group's tensors from the host."""
+        (num_tokens,) = {len(rows) for rows in tensors.values()}
+        blocks, block_bytes = self._blocks(group, pages, offset, num_tokens)
+        sources = {name: rows.reshape(len(blocks), block_bytes) for name, rows in tensors.items()}
+        if self._write_stream is None:
+            for name, source in sources.items():
+                self._arrays[name].reshape(-1, block_bytes)[blocks] = source
+        elif num_tokens:
+            with _run_on(self._write_stream):
+                index = torch.from_numpy(blocks).to(self.device, non_blocking=True)
+                for name, source in sources.items():
+                    target = self._device_blocks(name, block_bytes)
+                    uploaded = torch.from_numpy(source).to(self.device, non_blocking=True)
+                    target.index_copy_(0, index, uploaded.view(target.dtype))
 
     def copy_page(self, group: str, source: int, target: int, slots: int) -> None:
-        """Copy the first `slots` tokens of one page to another in every layer of a group, for copy-on-write."""
+        """Copy the first `slots` tokens of one page to another in every layer of a group, for copy-on-write.
+
+        On CUDA this uses the calling thread's stream, so the step loop never waits behind a restore or a checkpoint.
+        """
         self.check_range(group, (source, target), 0, slots)
-        for layer in self.layout.group(group).layers:
-            for tensor in (self.keys[layer], self.values[layer]):
-                if self._copy_stream is None:
-                    flat = _host_view(tensor)
-                    flat[target, :slots] = flat[source, :slots]
-                else:
-                    with torch.cuda.stream(self._copy_stream):
-                        tensor[target, :slots].copy_(tensor[source, :slots])
-        self._synchronize()
+        names = tensor_names(self.layout.group(group))
+        if self._write_stream is None:
+            for name in names:
+                self._arrays[name][target, :slots] = self._arrays[name][source, :slots]
+            return
+        # The job may be cancelled before its first step, and its pages must then be safe to reuse on other streams.
+        with _run_on(torch.cuda.current_stream(self.device)):
+            for name in names:
+                self._tensors[name][target, :slots] = self._tensors[name][source, :slots]
 
     def check_range(self, group: str, pages: Sequence[int], offset: int, num_tokens: int) -> None:
         """Raise `ValueError` unless the page ids exist and the tokens fit into those pages."""
@@ -148,50 +170,35 @@ class KVCache:
         if pages and not (min(pages) >= 0 and max(pages) < count):
             raise ValueError(f"page ids {min(pages)}..{max(pages)} of group {group!r} are outside its {count} pages")
 
-    def _read(self, tensor: Tensor, pages: Sequence[int], offset: int, num_tokens: int) -> Tensor:
-        out = torch.empty((num_tokens, *tensor.shape[2:]), dtype=tensor.dtype, pin_memory=self._copy_stream is not None)
-        if self._copy_stream is None:
-            source, target = _host_view(tensor).reshape(-1, *tensor.shape[2:]), _host_view(out)
-            for position, slot, length in self._contiguous_runs(pages, offset, num_tokens):
-                target[position : position + length] = source[slot : slot + length]
-            return out
-        with torch.cuda.stream(self._copy_stream):
-            index = torch.tensor(pages, device=self.device)
-            gathered = tensor.index_select(0, index).view(-1, *tensor.shape[2:])[offset : offset + num_tokens]
-            out.copy_(gathered, non_blocking=True)
-        self._synchronize()
-        return out
+    def _blocks(
+        self, group: str, pages: Sequence[int], offset: int, num_tokens: int
+    ) -> tuple[npt.NDArray[np.int64], int]:
+        """Describe tokens as equal blocks of a flattened tensor, so that one indexed copy moves them all.
 
-    def _write(self, tensor: Tensor, pages: Sequence[int], offset: int, source: Tensor) -> None:
-        if self._copy_stream is None:
-            target, rows = _host_view(tensor).reshape(-1, *tensor.shape[2:]), _host_view(source)
-            for position, slot, length in self._contiguous_runs(pages, offset, source.shape[0]):
-                target[slot : slot + length] = rows[position : position + length]
-            return
-        with torch.cuda.stream(self._copy_stream):
-            flat = tensor.view(-1, *tensor.shape[2:])
-            for position, slot, length in self._contiguous_runs(pages, offset, source.shape[0]):
-                flat[slot : slot + length].copy_(source[position : position + length], non_blocking=True)
-        self._synchronize()
+        Returns:
+            The ids of the blocks and their size in bytes. A block is a whole page unless the range has a partial one.
+        """
+        self.check_range(group, pages, offset, num_tokens)
+        block_tokens = math.gcd(self.page_size, offset, num_tokens)
+        page, slot = np.divmod(np.arange(offset, offset + num_tokens, block_tokens), self.page_size)
+        blocks = (np.array(pages, np.int64)[page] * self.page_size + slot) // block_tokens
+        return blocks, block_tokens * self.layout.group(group).tensor_bytes_per_token
 
-    def _contiguous_runs(self, pages: Sequence[int], offset: int, num_tokens: int) -> list[tuple[int, int, int]]:
-        """Return (first token, first slot in the flattened cache, length) for each run of consecutive page ids."""
-        bounds = [0, *(i + 1 for i, (a, b) in enumerate(pairwise(pages)) if b != a + 1), len(pages)]
-        runs: list[tuple[int, int, int]] = []
-        for first, end in pairwise(bounds):
-            low = max(first * self.page_size, offset)
-            high = min(end * self.page_size, offset + num_tokens)
-            if low < high:
-                runs.append((low - offset, pages[first] * self.page_size + low - first * self.page_size, high - low))
-        return runs
-
-    def _synchronize(self) -> None:
-        if self._copy_stream is not None:
-            self._copy_stream.synchronize()
+    def _device_blocks(self, name: str, block_bytes: int) -> Tensor:
+        tensor = self._tensors[name]
+        return tensor.view(-1, block_bytes // tensor.itemsize)
 
 
-def _host_view(tensor: Tensor) -> npt.NDArray[np.generic]:
-    """View a host tensor as a NumPy array. NumPy has no bfloat16, so that type appears as int16."""
-    if tensor.dtype == torch.bfloat16:
-        tensor = tensor.view(torch.int16)
-    return cast("npt.NDArray[np.generic]", tensor.numpy())
+def tensor_names(group: LayerGroup) -> list[str]:
+    """Return the names of a layer group's key and value tensors."""
+    return [f"{kind}.{layer}" for layer in group.layers for kind in "kv"]
+
+
+@contextmanager
+def _run_on(stream: torch.cuda.Stream) -> Iterator[None]:
+    """Queue the block's work on a stream and wait for it. Even after an error, no copy outlives its buffers."""
+    try:
+        with torch.cuda.stream(stream):
+            yield
+    finally:
+        stream.synchronize()

@@ -20,6 +20,7 @@ from libs.continuation.objects import ObjectView, encode_object, view_object
 from libs.paging.tables import GroupPages
 from services.worker.engines.native.attention.kv_cache import KVCache
 from services.worker.engines.native.upload import PinnedRing, Uploader, split_object
+from tests.services.worker.engines.native.fake_streams import use_fake_streams
 from tests.services.worker.harness import TIMEOUT_S, until
 from tests.support.engines import DEVICE
 
@@ -54,13 +55,13 @@ def assert_uploaded(kv: KVCache, target: GroupPages, view: ObjectView) -> None:
 def test_fragments_are_bounded_views_that_cover_each_slot_once(first_page: int, tokens: int, max_bytes: int) -> None:
     view, start = stored_object(), 512 + 16 * first_page
     target = GroupPages(view.group.name, start, min(start + tokens, 768), PAGES)
-    slots = {(kind, layer): [] for layer in view.group.layers for kind in "kv"}
+    slots = {f"{kind}.{layer}": [] for layer in view.group.layers for kind in "kv"}
     for fragment in split_object(view, target, 16, max_bytes):
-        assert 0 < sum(part.data.nbytes for part in fragment) <= max(max_bytes, view.group.tensor_bytes_per_token)
-        for part in fragment:
-            assert np.shares_memory(part.data.numpy(), view.array(f"{part.kind}.{part.layer}"))
-            rows = range(part.offset, part.offset + len(part.data))
-            slots[part.kind, part.layer] += [(part.pages[row // 16], row % 16) for row in rows]
+        assert 0 < fragment.nbytes <= max(max_bytes, view.group.tensor_bytes_per_token)
+        for name, array in fragment.tensors.items():
+            assert np.shares_memory(array, view.array(name))
+            rows = range(fragment.offset, fragment.offset + len(array))
+            slots[name] += [(fragment.pages[row // 16], row % 16) for row in rows]
     expected = [(PAGES[row // 16], row % 16) for row in range(target.end - start)]
     assert slots == dict.fromkeys(slots, expected)
 
@@ -82,6 +83,21 @@ async def test_upload_and_export_preserve_every_bit(dtype: str, ring_buffers: in
         await uploader.upload([target], [view])
     assert_uploaded(kv, target, view)
     assert uploader.meter.estimate().samples == 1
+
+
+@pytest.mark.parametrize("ring_buffers", [1, 3])
+@pytest.mark.parametrize(("fragment_bytes", "fragments"), [(8 << 10, 16), (64 << 10, 2), (1 << 20, 1)])
+async def test_a_stream_is_synchronized_once_per_fragment_and_before_its_buffer_is_reused(
+    monkeypatch: pytest.MonkeyPatch, ring_buffers: int, fragment_bytes: int, fragments: int
+) -> None:
+    view = stored_object()
+    kv = KVCache(Layout((view.group,)), {view.group.name: 40}, 16, torch.device("cpu"))
+    streams, target = use_fake_streams(kv, monkeypatch), GroupPages(view.group.name, 512, 768, PAGES)
+    with closing(Uploader(kv, fragment_bytes)) as uploader:
+        uploader._ring = PinnedRing(ring_buffers, fragment_bytes, pin=False)
+        await uploader.upload([target], [view])
+    assert_uploaded(kv, target, view)
+    assert (streams.write.waits, streams.read.waits, streams.compute.waits) == (fragments, 1, 0)
 
 
 @pytest.mark.parametrize("ring_buffers", [0, 3])

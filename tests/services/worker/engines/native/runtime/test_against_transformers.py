@@ -88,10 +88,9 @@ def test_kv_cache_copied_through_the_host_gives_the_same_output(tiny: ModelPair,
             end = min(begin + 100, boundary)
             pages = slice(begin // PAGE, -(-end // PAGE))
             rows = harness.kv.read(group.name, tables[group.name][pages], begin % PAGE, end - begin)
-            assert set(rows) == set(group.layers)
-            assert all(k.shape == v.shape == (end - begin, group.kv_heads, group.head_dim) for k, v in rows.values())
-            for layer, (keys, values) in rows.items():
-                harness.kv.write(group.name, target[group.name][pages], begin % PAGE, layer, keys=keys, values=values)
+            assert set(rows) == {f"{kind}.{layer}" for layer in group.layers for kind in "kv"}
+            assert all(array.shape == (end - begin, group.tensor_bytes_per_token) for array in rows.values())
+            harness.kv.write(group.name, target[group.name][pages], begin % PAGE, rows)
     restored = harness.run(harness.job("restored", prompt, 30, pages=target, computed=boundary))
     assert restored == expected
     assert tiny.max_logit_gap(prompt, restored) < TOLERANCE
@@ -137,6 +136,8 @@ def test_the_kv_cache_equals_that_of_transformers(tiny: ModelPair, harness: Harn
     with torch.inference_mode():
         tiny.reference(torch.tensor([prompt]), cache=cache)
     for group in tiny.model.identity.layout.groups:
-        for layer, (keys, values) in harness.kv.read(group.name, tables[group.name], 0, 200).items():
+        rows, shape = harness.kv.read(group.name, tables[group.name], 0, 200), (200, group.kv_heads, group.head_dim)
+        for layer in group.layers:
+            keys, values = (torch.from_numpy(rows[f"{kind}.{layer}"].view(group.dtype)).view(shape) for kind in "kv")
             torch.testing.assert_close(keys, cache.layers[layer].keys[0].transpose(0, 1), atol=1e-4, rtol=1e-4)
             torch.testing.assert_close(values, cache.layers[layer].values[0].transpose(0, 1), atol=1e-4, rtol=1e-4)
