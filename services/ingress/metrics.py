@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
@@ -49,3 +50,18 @@ class RequestMetrics:
             buckets=_INTER_TOKEN_BUCKETS,
             registry=registry,
         )
+        self._cache_hit_tokens = Counter(
+            "segue_ingress_cache_hit_tokens",
+            "Prompt tokens whose KV cache was reused, by the tier that held it",
+            ["tier"],
+            registry=registry,
+        )
+        # Create the series at zero, or Prometheus's rate() would miss their first increment.
+        for tier in ("gpu", "ram", "ssd", "peer", "object"):
+            self._cache_hit_tokens.labels(tier)
+
+    def count_cache_hits(self, cached_tokens: int, restored_by_tier: Mapping[str, int]) -> None:
+        """Count a request's cached tokens. Those that were not restored were already on the device."""
+        self._cache_hit_tokens.labels("gpu").inc(max(0, cached_tokens - sum(restored_by_tier.values())))
+        for tier, tokens in restored_by_tier.items():
+            self._cache_hit_tokens.labels(tier).inc(tokens)

@@ -4,6 +4,9 @@ An *offer* is a router's proposal that a worker run a request; the worker accept
 
 `route` continues the caller's trace. The context of `offer` is sent to the worker, so the worker's spans appear under
 the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
+
+An offer links to the request's last accepted offer, which is the attempt that it continues. That span ended at the
+acceptance, so it is exported even if its worker is killed.
 """
 
 from __future__ import annotations
@@ -35,9 +38,10 @@ class RequestSpans:
         self._requests: dict[int, tuple[str, Span]] = {}  # origin -> (request id, span)
         self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (origin, parent context)
         self._offers: dict[AssignmentId, Span] = {}
+        self._accepted: dict[str, Span] = {}  # request id -> its last accepted offer
 
     def __len__(self) -> int:
-        return len(self._requests) + len(self._contexts) + len(self._offers)
+        return len(self._requests) + len(self._contexts) + len(self._offers) + len(self._accepted)
 
     def start_request(self, origin: int, request: GenerationRequest, delivered: int) -> None:
         """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
@@ -45,7 +49,7 @@ class RequestSpans:
             "segue.request_id": request.request_id,
             "segue.model": request.model,
             "segue.prompt_tokens": request.output_start,
-            "segue.delivered_before": delivered,
+            "segue.resumed_at": delivered,
         }
         parent = telemetry.extract(request.trace.traceparent, request.trace.tracestate)
         span = telemetry.begin("route", attributes, parent=parent)
@@ -65,13 +69,15 @@ class RequestSpans:
         attributes: dict[str, str | bool | int | float] = {
             "segue.request_id": request_id,
             "segue.attempt": offer.assignment.attempt,
+            "segue.resumed_at": len(offer.request.tokens) - offer.request.output_start,
             "segue.worker": candidate.worker,
             "segue.epoch": candidate.epoch,
             "segue.tier": candidate.tier.name.lower(),
             "segue.cached_tokens": candidate.cached_tokens,
             "segue.predicted_ttft_ms": candidate.ttft_ms,
         }
-        span = telemetry.begin("offer", attributes, parent=self._context(request_id))
+        links = [self._accepted[request_id]] if request_id in self._accepted else []
+        span = telemetry.begin("offer", attributes, parent=self._context(request_id), links=links)
         self._offers[offer.assignment] = span
         return telemetry.inject(telemetry.context_of(span))
 
@@ -81,6 +87,8 @@ class RequestSpans:
         if span is not None:
             span.set_attribute("segue.outcome", outcome)
             telemetry.finish(span)
+            if outcome == "accepted" and assignment.request_id in self._contexts:
+                self._accepted[assignment.request_id] = span
 
     def finish_request(self, origin: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
         """Close the `route` span with the request's outcome and usage."""
@@ -90,6 +98,7 @@ class RequestSpans:
         request_id, span = entry
         if self._contexts.get(request_id, (0,))[0] == origin:
             del self._contexts[request_id]
+            self._accepted.pop(request_id, None)
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
         span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
         if (served := delivery.served).attempts:

@@ -26,7 +26,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 async def shared_deployment() -> AsyncIterator[Deployment]:
-    async with deploy_tiny() as deployment:
+    # Streams must outlast the restart of the only router, however busy the machine is.
+    async with deploy_tiny(ingress_settings={"router_wait_s": "120"}) as deployment:
         yield deployment
 
 

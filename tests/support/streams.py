@@ -24,6 +24,7 @@ class RecordedStream:
     prompt: Sequence[int]
     status: int
     request_id: str
+    trace_id: str = ""
     text: str = ""
     deltas: int = 0
     finish_reasons: list[str] = field(default_factory=list)
@@ -72,6 +73,7 @@ async def record_stream(
     url = deployment.cluster.base_url + "/completions"
     async with deployment.http.stream("POST", url, json=body, headers={"x-segue-token-ids": "1"}) as response:
         stream = RecordedStream(prompt, response.status_code, response.headers.get("x-request-id", ""))
+        stream.trace_id = response.headers.get("x-trace-id", "")
         if response.status_code != 200:
             stream.errors.append((await response.aread()).decode(errors="replace"))
             return stream

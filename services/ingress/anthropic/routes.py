@@ -42,7 +42,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
             if body.stream:
                 await exchange.response.send_event(stream_event, stream_event["type"])
 
-    await generation.run(on_event)
+    await generation.run(reply.message["id"], on_event, stream=bool(body.stream))
     if not body.stream:
         return JsonResponse(reply.message)
     await exchange.response.end_stream()

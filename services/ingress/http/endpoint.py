@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from opentelemetry.trace import Span, SpanKind, Status, StatusCode
+from opentelemetry.trace import Span, SpanKind, Status, StatusCode, format_trace_id
 from starlette.requests import Request
 from starlette.types import Receive, Scope, Send
 
@@ -163,6 +163,8 @@ class Endpoint:
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}
         with telemetry.span(f"{request.method} {self._route}", attributes, parent=parent, kind=SpanKind.SERVER) as span:
+            if span.is_recording():
+                exchange.response.headers["x-trace-id"] = format_trace_id(span.get_span_context().trace_id)
             status = await self._serve(exchange, span)
             span.set_attribute("http.response.status_code", status)
         self._context.metrics.requests.labels(self._route, str(status)).inc()

@@ -7,4 +7,5 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `router_request` applies the defaults and builds what routers and workers receive.
 - `choice_output` turns the tokens of one choice into events.
 - `serving_details` reports workers, cache reuse and timings.
+- `tracing` describes the request in a span.
 """

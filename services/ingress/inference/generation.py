@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Usage
-from libs.service import telemetry
 from services.ingress.errors import ApiError
 from services.ingress.http.endpoint import Exchange
 from services.ingress.inference.choice_output import ChoiceOutput, decode_logprobs
@@ -19,6 +18,7 @@ from services.ingress.inference.prompts import Prompt, tokenize_input
 from services.ingress.inference.request import InferenceRequest
 from services.ingress.inference.router_request import build_router_request
 from services.ingress.inference.serving_details import serving_details
+from services.ingress.inference.tracing import inference_span, record_response
 from services.ingress.limits import offload
 from services.ingress.metrics import RequestCounters
 from services.ingress.tenants import Tenant
@@ -112,8 +112,15 @@ class Generation:
         self._charge_output: Callable[[int], None]  # Set by `run`.
         self._event_lock = asyncio.Lock()
 
-    async def run(self, on_event: EventCallback | None = None) -> list[Finished]:
+    async def run(
+        self, response_id: str, on_event: EventCallback | None = None, *, stream: bool = False
+    ) -> list[Finished]:
         """Generate all choices concurrently and return them in order. The first failure cancels the others.
+
+        Args:
+            response_id: The id that the client receives, for the trace.
+            on_event: Receives the output as it is generated.
+            stream: Whether the client receives a stream, for the trace.
 
         Raises:
             ApiError: 429 if the tenant is over a limit, or any status if the cluster rejects or fails a choice.
@@ -123,8 +130,13 @@ class Generation:
         quota = self._api.tenants.quota(self._tenant)
         prompt_tokens = sum(len(choice.prompt.ids) for choice in self._choices if choice.request.choice_index == 0)
         try:
-            with quota.admit(prompt_tokens, self._exchange.response.headers) as self._charge_output:
-                return await self._exchange.run_while_connected(self._run_choices())
+            with (
+                quota.admit(prompt_tokens, self._exchange.response.headers) as self._charge_output,
+                inference_span(self.request, self.model.name, response_id, stream=stream) as span,
+            ):
+                finished = await self._exchange.run_while_connected(self._run_choices())
+                record_response(span, finished, self.request.n, stream=stream)
+                return finished
         finally:
             self._on_event = None  # The callback refers to this object, and the cycle would keep the prompts alive.
 
@@ -140,19 +152,16 @@ class Generation:
     async def _run_choice(self, choice: _Choice) -> Finished:
         choice.output.parser.streaming = self._on_event is not None
         choice.submitted_at = time.monotonic()
-        with telemetry.span("generate", {"segue.request_id": choice.request.request_id}) as span:
-            choice.request.trace.traceparent, choice.request.trace.tracestate = telemetry.inject()
-            result = await self._api.router_client.generate(
-                choice.request, partial(self._on_tokens, choice), choice.prefill
-            )
-            span.set_attribute("segue.generated_tokens", len(choice.output.text.ids))
-            span.set_attribute("segue.routers", result.routers_used)
+        on_tokens = partial(self._on_tokens, choice)
+        result = await self._api.router_client.generate(choice.request, on_tokens, choice.prefill)
         await self._emit(choice, choice.output.finish())
         finished = await self._finish(choice, result)
         counters = self._api.metrics.counters
         counters.prompt_tokens += finished.prompt_tokens
         counters.cached_tokens += finished.cached_tokens
         counters.completion_tokens += finished.completion_tokens
+        restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
+        self._api.metrics.count_cache_hits(finished.cached_tokens, restored)
         await self._emit(choice, [finished])
         return finished
 

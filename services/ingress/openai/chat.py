@@ -46,7 +46,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
         await ChunkStream(exchange, body, header, chat_format).run(generation, prompt_fields)
         return None
     header = response_header(exchange, generation, "chatcmpl", "chat.completion")
-    finished = await generation.run()
+    finished = await generation.run(header["id"])
     choices = await offload(
         lambda: [chat_format.choice(*item) for item in enumerate(finished)], inline=not body.logprobs
     )

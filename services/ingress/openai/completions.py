@@ -98,7 +98,7 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     if body.stream:
         await ChunkStream(exchange, body, header, text_format).run(generation)
         return None
-    finished = await generation.run()
+    finished = await generation.run(header["id"])
     small = body.logprobs is None and body.prompt_logprobs is None
     choices = await offload(lambda: text_format.choices(finished), inline=small)
     return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.candidates)})

@@ -85,7 +85,7 @@ class ChunkStream:
         """Run the generation and end the stream."""
         self._choices = [_StreamedChoice(len(prompt.ids)) for prompt in generation.prompts]
         self._first_chunk_fields = first_chunk_fields or {}
-        finished = await generation.run(self._on_event)
+        finished = await generation.run(self._header["id"], self._on_event, stream=True)
         if self._body.stream_options.include_usage:
             await self._response.send_event({**self._header, "choices": [], **usage_fields(finished, self._body.n)})
         await self._response.send_event("[DONE]")

@@ -74,7 +74,7 @@ async def _generate(
                 await _send(exchange, stream_event)
 
     try:
-        (finished,) = await generation.run(on_event)
+        (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     except ApiError as error:
         if exchange.response.streaming:
             await _send(exchange, builder.error_event(error))

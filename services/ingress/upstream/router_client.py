@@ -2,22 +2,25 @@
 
 Each request is one route (a logical stream) on a multiplexed tunnel to a router. If the route or tunnel breaks, the
 request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
+Every submission has a `generate` span, which links to the span of the submission before it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 import grpc
 from google.protobuf.message import DecodeError
+from opentelemetry.trace import Span
 
 from libs.contracts.segue.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
 from libs.contracts.segue.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
 from libs.counters import counter, gauge
+from libs.service import telemetry
 from libs.service.logs import get_logger
 from libs.tunnel import (
     ChannelFullError,
@@ -93,6 +96,23 @@ class _SliceTooLongError(Exception):
     """No worker can hold the slice, which must be submitted again with fewer tokens."""
 
 
+class _SubmissionSpans:
+    """The `generate` spans of one request."""
+
+    def __init__(self) -> None:
+        self._previous: tuple[Span, ...] = ()
+
+    @contextmanager
+    def submitting(self, progress: Progress) -> Iterator[None]:
+        attributes: telemetry.Attributes = {
+            "segue.request_id": progress.request.request_id,
+            "segue.resumed_at": len(progress.delivered),
+        }
+        with telemetry.span("generate", attributes, links=self._previous) as span:
+            self._previous = (span,)
+            yield
+
+
 class RouterClient:
     """Submit generation requests to the connected routers.
 
@@ -129,7 +149,7 @@ class RouterClient:
             await shared.computed.wait()  # The first choice's deadline bounds this wait.
             request = _following(request, shared)
         shared.claimed = True
-        progress = Progress(request, self._slice_tokens)
+        progress, spans = Progress(request, self._slice_tokens), _SubmissionSpans()
 
         async def on_batch(batch: TokenBatch) -> bool:
             if not shared.computed.is_set():
@@ -142,7 +162,7 @@ class RouterClient:
 
         self.counters.active += 1
         try:
-            while await self._run_slice(progress, on_batch) and progress.next_slice():
+            while await self._run_slice(progress, spans, on_batch) and progress.next_slice():
                 self.counters.slices += 1
         finally:
             shared.computed.set()
@@ -150,19 +170,21 @@ class RouterClient:
             self.counters.duplicate_tokens += progress.duplicate_tokens
         return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
-    async def _run_slice(self, progress: Progress, on_tokens: TokenCallback) -> bool:
+    async def _run_slice(self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback) -> bool:
         """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation."""
         timeout_s = progress.request.deadline_ms / 1_000
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
-                return await self._run_with_failover(progress, on_tokens, deadline)
+                return await self._run_with_failover(progress, spans, on_tokens, deadline)
         except TimeoutError:
             if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
-    async def _run_with_failover(self, progress: Progress, on_tokens: TokenCallback, deadline: float) -> bool:
+    async def _run_with_failover(
+        self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, deadline: float
+    ) -> bool:
         tunnel: Tunnel | None = None
         lost_router = False
         while not progress.slice_finished:
@@ -176,8 +198,9 @@ class RouterClient:
             if lost_router:
                 self.counters.resubmissions += 1
             try:
-                route = await self._submit(tunnel, progress, deadline)
-                return await self._receive_deliveries(route, progress, on_tokens)
+                with spans.submitting(progress):
+                    route = await self._submit(tunnel, progress, deadline)
+                    return await self._receive_deliveries(route, progress, on_tokens)
             except _SliceTooLongError:
                 continue
             except (_RouterLostError, TunnelClosedError) as error:
@@ -199,6 +222,8 @@ class RouterClient:
     async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float) -> Route:
         remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
         message = AttachMessage(submit=progress.submission(remaining_ms))
+        trace = message.submit.request.trace
+        trace.traceparent, trace.tracestate = telemetry.inject()
         try:
             return await tunnel.open(message.SerializeToString())
         except PayloadTooLargeError as error:

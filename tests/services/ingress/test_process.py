@@ -64,7 +64,9 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
         root = next(span for span in spans if span.name.startswith("POST"))
         inner = next(span for span in spans if span.name == "generate")
         assert (root.trace_id, root.parent_id) == ("ab" * 16, "cd" * 8)
-        assert inner.parent_id == root.span_id
+        inference = next(span for span in spans if span.name == "chat m")
+        assert (inner.parent_id, inference.parent_id) == (inference.span_id, root.span_id)
+        assert response.headers["x-trace-id"] == root.trace_id
         assert root.attributes["segue.request_id"] == response.headers["x-request-id"]
         # The router continues the same trace.
         assert router.calls[0].submit.request.trace.traceparent.split("-")[1:3] == [inner.trace_id, inner.span_id]
