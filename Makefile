@@ -24,6 +24,7 @@ help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
 	@echo "  test-NAME    Test one service with only its own dependencies ($(SERVICES)),"
 	@echo "               or one folder of tests, such as test-pool, test-cache or test-e2e."
+	@echo "The benchmarks are: $(sort $(BENCHMARKS))" | fold -s -w 110
 
 # pip prints nothing for minutes otherwise; torch is the large one (docs/deploy.md: how to take the CPU build).
 $(VENV)/.runtime: pyproject.toml requirements.lock
@@ -120,8 +121,39 @@ test-%: setup
 chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
 	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
 
-bench: setup $(if $(filter vllm_engine,$(NAME)),$(VLLM_CPU))  ## Run one benchmark (NAME=...); without NAME, list them.
-	@$(if $(filter $(NAME),$(BENCHMARKS)),$(BIN)/python -m benchmarks.$(NAME) $(ARGS),echo "Set NAME to one of: $(BENCHMARKS)"; test -z "$(NAME)")
+.venv-vllm-router/.installed:
+	@echo "installing vllm-router into $(@D)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check vllm-router==0.1.17
+	@touch $@
+
+# LMCache runs inside vLLM, so this environment also sees vLLM's packages, without changing them.
+.venv-vllm-lmcache/.installed: benchmarks/support/vllm-lmcache.lock | $(VLLM_CPU)
+	@echo "installing LMCache for vLLM into $(@D)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@$(or $(SEGUE_TEST_VLLM_PYTHON),.venv-vllm-cpu/bin/python) -c 'import site; print(*site.getsitepackages(), sep="\n")' \
+		> $$(echo $(@D)/lib/python*/site-packages)/vllm.pth
+	@touch $@
+
+.venv-lmcache/.installed: benchmarks/support/lmcache.lock
+	@echo "installing LMCache into $(@D)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $$(grep '^torch==' $<)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@touch $@
+
+# What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
+PEERS_headline := $(VLLM_CPU) .venv-vllm-router/.installed .venv-vllm-lmcache/.installed
+PEERS_engines := $(VLLM_CPU)
+PEERS_kv_data_path := $(if $(filter --no-lmcache,$(ARGS)),,.venv-lmcache/.installed)
+PEERS_vllm_engine := $(VLLM_CPU)
+BENCH_NAMES := $(or $(NAME),headline engines)
+UNKNOWN_BENCHMARKS := $(filter-out $(BENCHMARKS),$(BENCH_NAMES))
+
+bench: $(if $(UNKNOWN_BENCHMARKS),,setup $(foreach name,$(BENCH_NAMES),$(PEERS_$(name))))  ## Compare Segue with vLLM and llama.cpp (about 35 minutes), or run one benchmark (NAME=...).
+	@$(if $(UNKNOWN_BENCHMARKS),echo "There is no benchmark named $(UNKNOWN_BENCHMARKS). Set NAME to one of: $(BENCHMARKS)" >&2; exit 1)
+	@for name in $(BENCH_NAMES); do $(BIN)/python -m benchmarks.$$name $(ARGS) || exit; done
 
 BUILDER ?= $(firstword $(foreach tool,docker podman buildah,$(shell command -v $(tool))))
 # Kubernetes expands a bare image name to this prefix, whereas podman and buildah would expand it to localhost.
@@ -130,7 +162,7 @@ IMAGES ?= $(SERVICES) etcd minio
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 STORES := k8s/components/stores
 # The arguments are the Dockerfile, the tag and the build context.
-build_image = $(or $(BUILDER),$(error Install docker, podman or buildah, or set BUILDER)) build -f $(1) -t $(REGISTRY)/segue-$(@:image-%=%):$(2) $(3)
+build_image = $(or $(BUILDER),$(error Install docker, podman or buildah, or set BUILDER)) build -f $(1) -t $(REGISTRY)/segue-$(@:image-%=%):$(2) $(ARGS) $(3)
 
 .PHONY: images
 images: $(addprefix image-,$(IMAGES))  ## Build the images with docker, podman or buildah (IMAGES=worker-vllm for GPUs).
@@ -145,6 +177,10 @@ image-etcd:
 	$(call build_image,$(STORES)/etcd.Dockerfile,3.4.23,$(STORES))
 image-minio:
 	$(call build_image,$(STORES)/minio.Dockerfile,2025.01.20,$(STORES))
+
+.PHONY: test-images
+test-images: setup  ## Build the images and run the embedded overlay's pods from them, without a cluster (needs root).
+	@$(BIN)/python -m pytest --capture=no tests/images $(ARGS)
 
 k8s-check: setup  ## Check the Kubernetes manifests, and apply them to a temporary API server.
 	@$(BIN)/python -m k8s.check
@@ -171,6 +207,13 @@ protos: setup  ## Regenerate libs/contracts from the protos.
 
 docs: setup  ## Regenerate docs/settings.md from the settings classes.
 	@$(BIN)/python -m docs.generate_settings
+
+.PHONY: alerts
+alerts:  ## Regenerate the PrometheusRule from k8s/components/monitoring/alerts.yaml.
+	@cd k8s/components/monitoring && { \
+	  printf '%s\n' '# Generated from alerts.yaml by `make alerts`. Do not edit.' \
+	    'apiVersion: monitoring.coreos.com/v1' 'kind: PrometheusRule' 'metadata:' '  name: segue' 'spec:'; \
+	  sed -e '/^#/d' -e 's/^./  &/' alerts.yaml; } > prometheus-rule.yaml
 
 # Local version tags such as +cpu are removed, because they would tie the lock to one platform's wheel.
 lock:  ## Resolve the dependencies afresh and rewrite requirements.lock.

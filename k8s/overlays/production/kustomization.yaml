@@ -13,6 +13,7 @@ resources:
   - network-policies.yaml
   - pod-monitor.yaml
 components:
+  - ../../components/monitoring
   # Remove this for CPU workers.
   - ../../components/cuda
 patches:

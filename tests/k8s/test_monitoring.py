@@ -1,0 +1,39 @@
+"""Every alert has a unit test and a runbook entry, and the production overlay ships the alerts and the dashboard."""
+
+from __future__ import annotations
+
+import re
+
+import yaml
+
+from k8s.check import ROOT, render
+from k8s.rules import Rendering
+from tests.support.prometheus import ALERTS, DASHBOARD, MONITORING, alert_rules, needs_prometheus, promtool
+
+UNIT_TESTS = MONITORING / "alerts_test.yaml"
+
+
+@needs_prometheus
+def test_promtool_accepts_the_alerts_and_their_unit_tests() -> None:
+    promtool("check", "rules", "--lint-fatal", ALERTS)
+    promtool("test", "rules", UNIT_TESTS)
+
+
+def test_every_alert_is_tested_quiet_and_firing() -> None:
+    checks = [check for test in yaml.safe_load(UNIT_TESTS.read_text())["tests"] for check in test["alert_rule_test"]]
+    tested = {(check["alertname"], bool(check.get("exp_alerts"))) for check in checks}
+    assert tested == {(name, firing) for name in alert_rules() for firing in (False, True)}
+
+
+def test_every_alert_links_to_its_runbook_entry() -> None:
+    entries = re.findall(r"^## (Segue\w+)$", (ROOT / "docs/runbook.md").read_text(), re.MULTILINE)
+    links = {name: rule["annotations"]["runbook"] for name, rule in alert_rules().items()}
+    assert links == {name: f"docs/runbook.md#{name.lower()}" for name in entries}
+
+
+def test_production_ships_the_alerts_and_the_dashboard() -> None:
+    rendering = Rendering(render(ROOT / "k8s/overlays/production"))
+    (rule,) = rendering.of_kind("PrometheusRule")
+    assert rule["spec"] == yaml.safe_load(ALERTS.read_text()), "run `make alerts`"
+    dashboard = rendering.find("ConfigMap", "segue-grafana-dashboard")
+    assert dashboard and dashboard["data"] == {"segue.json": DASHBOARD.read_text()}
