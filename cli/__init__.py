@@ -1,9 +1,10 @@
 """The `segue` command line.
 
-`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `keys`, `cache`, `decisions` and `sim` each implement
-one. `embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the commands that
-call a service. `exactness` and `reference` compare generated tokens with transformers. `certificates` issues
-the certificates for mutual TLS, which the command `secrets` uploads to Kubernetes.
+`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `dashboard`, `keys`, `cache`, `decisions` and `sim` each
+implement one. `embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the
+commands that call a service, and `overview` gathers the state that `top` and `dashboard` show. `exactness` and
+`reference` compare generated tokens with transformers. `certificates` issues the certificates for mutual TLS, which the
+command `secrets` uploads to Kubernetes.
 """
 
 import os

@@ -15,7 +15,8 @@ import typer
 
 from cli import up as up_command
 from cli.cache.app import app as cache_commands
-from cli.connection import LOCAL_DEFAULT, local_cluster
+from cli.connection import ApiKey, ApiUrl, local_cluster
+from cli.dashboard.command import dashboard as dashboard_command
 from cli.decisions.app import app as decision_commands
 from cli.discovery import DEFAULT_STATE
 from cli.embedded.cluster import ClusterSpec, EngineName
@@ -40,6 +41,7 @@ app.add_typer(cache_commands, name="cache")
 app.add_typer(decision_commands, name="decisions")
 app.add_typer(sim_commands, name="sim")
 app.command("top")(top_command)
+app.command("dashboard")(dashboard_command)
 
 Models = Annotated[
     list[str] | None,
@@ -193,19 +195,14 @@ def up(
 
 @app.command()
 def chat(
-    url: Annotated[
-        str | None,
-        typer.Option("--url", metavar="URL", help="Base URL of the API, ending in /v1.", show_default=LOCAL_DEFAULT),
-    ] = None,
+    url: ApiUrl = None,
     model: Annotated[
         str | None, typer.Option(metavar="NAME", help="A served model.", show_default="the first one")
     ] = None,
     system: Annotated[str | None, typer.Option(metavar="TEXT", help="The system prompt.")] = None,
     temperature: Annotated[float, typer.Option(min=0, max=2, help="Sampling temperature; 0 is greedy.")] = 0.2,
     max_tokens: Annotated[int | None, typer.Option(min=1, metavar="N", help="Token limit of each answer.")] = None,
-    api_key: Annotated[
-        str, typer.Option(metavar="KEY", envvar="SEGUE_API_KEY", help="The API key, if the ingress requires one.")
-    ] = "none",
+    api_key: ApiKey = "none",
 ) -> None:
     """Chat with a served model, and see how much of each prompt came from the KV cache."""
     # Importing the OpenAI client would slow every other command down.

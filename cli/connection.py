@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, NoReturn, TypeVar
 
@@ -40,7 +40,17 @@ class Target:
     cert_file: Path | None = None
     key_file: Path | None = None
 
+    def open_channel(self, server: Role) -> grpc.aio.Channel:
+        """Open a channel to a service that must prove the role `server`. The caller must close it."""
+        assert self.address is not None
+        transport = Transport(ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file)
+        return open_channel(self.address, transport, server)
 
+
+Router = Annotated[
+    str | None,
+    typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="Address of the router.", show_default=LOCAL_DEFAULT),
+]
 Catalog = Annotated[
     str | None,
     typer.Option(
@@ -57,6 +67,13 @@ CertFile = Annotated[
 KeyFile = Annotated[
     Path | None,
     typer.Option(metavar="FILE", envvar="SEGUE_TLS_KEY_FILE", help="Private key of the client certificate."),
+]
+ApiUrl = Annotated[
+    str | None,
+    typer.Option("--url", metavar="URL", help="Base URL of the API, ending in /v1.", show_default=LOCAL_DEFAULT),
+]
+ApiKey = Annotated[
+    str, typer.Option(metavar="KEY", envvar="SEGUE_API_KEY", help="The API key, if the ingress requires one.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")]
 
@@ -92,28 +109,40 @@ def run(
         typer.Exit: If a call fails, after printing one line to standard error.
     """
     # The address is resolved here and not in `connect`, so that a subcommand's --help works without a cluster.
-    address = target.address or local_cluster("--catalog HOST:PORT").catalog
+    target = replace(target, address=target.address or local_cluster("--catalog HOST:PORT").catalog)
 
     async def run_on_channel() -> T:
-        transport = Transport(ca_file=target.ca_file, cert_file=target.cert_file, key_file=target.key_file)
-        channel = open_channel(address, transport, Role(service))
+        channel = target.open_channel(Role(service))
         try:
             return await command(stub(channel))
         finally:
             await channel.close(None)
 
     try:
-        return asyncio.run(run_on_channel())
+        return run_async(run_on_channel())
     except grpc.aio.AioRpcError as error:
-        details = read_error(error)
-        remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
-        if details.code is grpc.StatusCode.UNAVAILABLE and not (details.reason or target.cert_file):
-            remedy = "; if it uses TLS, pass --ca-file, --cert-file and --key-file"
-        fail(f"{service} at {address}: {details.message}{remedy}")
+        fail(describe_error(error, Role(service), target))
+
+
+def run_async(command: Coroutine[Any, Any, T]) -> T:
+    """Run a command's coroutine. Unusable TLS files and Ctrl-C end the command without a traceback."""
+    try:
+        return asyncio.run(command)
     except StartError as error:
         fail(str(error))
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
+
+
+def describe_error(error: grpc.aio.AioRpcError, service: Role, target: Target) -> str:
+    """Describe a failed call in one line, with the service's address and a remedy if one is known."""
+    details = read_error(error)
+    remedy = f": {details.remedy}" if details.remedy and details.remedy not in details.message else ""
+    if details.code is grpc.StatusCode.UNAVAILABLE and not (details.reason or target.cert_file):
+        remedy = "; if it uses TLS, pass --ca-file, --cert-file and --key-file"
+    elif details.code is grpc.StatusCode.DEADLINE_EXCEEDED and not details.reason:
+        return f"{service} at {target.address}: no answer in time; check that it is running and not overloaded"
+    return f"{service} at {target.address}: {details.message}{remedy}"
 
 
 def local_cluster(option: str) -> LocalCluster:

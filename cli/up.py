@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from cli.connection import console
+from cli.connection import Target, console
 from cli.discovery import LocalCluster, announce
 from cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_cluster
 from cli.embedded.logs import ClusterLogs
@@ -105,10 +105,15 @@ class _StopSignals:
 
 
 async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
+    # Importing the HTTP server would slow every other command down.
+    from cli.dashboard.server import serve_dashboard
+
     stop = _StopSignals()
     async with AsyncExitStack() as stack:
         with _startup_progress() as progress:
             cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
+            dashboard = serve_dashboard(Target(cluster.router_target), cluster.catalog_target, cluster.base_url)
+            dashboard_link = await stack.enter_async_context(dashboard)
         addresses = LocalCluster(
             state=spec.state,
             api_url=cluster.base_url,
@@ -117,7 +122,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
             s3_settings=cluster.s3_server.service_settings,
         )
         with announce(addresses):
-            print(_summary(cluster, logs.folder), flush=True)
+            print(_summary(cluster, dashboard_link, logs.folder), flush=True)
             await stop.wait()
         _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
 
@@ -140,16 +145,17 @@ def _startup_progress() -> Iterator[Callable[[str, float], None]]:
         yield update
 
 
-def _summary(cluster: Cluster, log_folder: Path) -> str:
+def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path) -> str:
     rows = {
         "API": cluster.base_url,
+        "dashboard": dashboard_link,
         "model": ", ".join(cluster.model_folders),
         "router": f"{cluster.router_target} (gRPC)",
         "catalog": f"{cluster.catalog_target} (gRPC)",
         **{name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()},
         "logs": _short_path(log_folder),
     }
-    table = "\n".join(f"  {label:<10}{value}" for label, value in rows.items())
+    table = "\n".join(f"  {label:<11}{value}" for label, value in rows.items())
     # `make up` runs this command from a virtual environment that the user has not activated.
     segue = "segue" if shutil.which("segue") else _short_path(Path(sys.executable).with_name("segue"))
     condition = ", after `export SEGUE_API_KEY=<your key>`" if _requires_key(cluster) else ""

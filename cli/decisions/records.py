@@ -36,9 +36,9 @@ def decline_name(attempt: pb.DecisionAttempt) -> str:
     return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
 
 
-def tier_name(candidate: common_pb2.Candidate) -> str:
-    """Return the tier of a candidate's cached prefix; `none` means a full prefill."""
-    return _TIER_NAMES.get(candidate.tier, "unknown")
+def tier_name(prefix: common_pb2.Candidate | common_pb2.TierTokens) -> str:
+    """Return the tier of a candidate's cached prefix or of restored tokens; `none` means a full prefill."""
+    return _TIER_NAMES.get(prefix.tier, "unknown")
 
 
 def parse_reason(name: str) -> tuple[int, int]:

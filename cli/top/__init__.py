@@ -1,1 +1,1 @@
-"""`segue top`: a live view of a router's tunnels to its workers. `command` polls the router and `view` renders."""
+"""`segue top`: a live view of a cluster. `command` polls, and `summary` and `tunnels` each render one view."""

@@ -46,7 +46,13 @@ def test_record_is_private_and_is_removed_once_unlocked(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("command", "option"),
-    [("top", "--router"), ("cache verify", "--catalog"), ("decisions list", "--catalog"), ("chat", "--url")],
+    [
+        ("top", "--router"),
+        ("dashboard", "--router"),
+        ("cache verify", "--catalog"),
+        ("decisions list", "--catalog"),
+        ("chat", "--url"),
+    ],
 )
 def test_without_a_cluster_the_error_gives_the_remedy_and_help_works(command: str, option: str) -> None:
     result = CliRunner().invoke(app, command)

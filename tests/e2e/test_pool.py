@@ -99,12 +99,13 @@ async def test_drained_endpoint_finishes_its_streams_and_gets_no_new_ones(
 
 async def test_top_shows_every_worker(deployment: Deployment) -> None:
     await wait_for_pool(deployment, lambda pool: pool.readiness == "ready")
-    status = json.loads((await run_segue(deployment, "top", "--json")).stdout)
+    status = json.loads((await run_segue(deployment, "top", "--tunnels", "--json")).stdout)
     assert status["readiness"] == "ready"
     assert {endpoint["worker"] for endpoint in status["endpoints"]} == set(deployment.cluster.workers)
-    table = await run_segue(deployment, "top", "--once")
+    table = await run_segue(deployment, "top", "--tunnels", "--once")
     assert table.code == 0 and all(word in table.stdout for word in ("generation", *deployment.cluster.workers))
 
-    unreachable = await run_segue(deployment, "top", "--router", "127.0.0.1:1", "--once")
-    assert unreachable.code == 1 and "router at 127.0.0.1:1" in unreachable.stderr
-    assert "Traceback" not in unreachable.stderr
+    for view in ([], ["--tunnels"]):
+        unreachable = await run_segue(deployment, "top", *view, "--router", "127.0.0.1:1", "--once")
+        assert unreachable.code == 1 and "router at 127.0.0.1:1" in unreachable.stderr
+        assert "Traceback" not in unreachable.stderr

@@ -94,6 +94,10 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
         assert after_reset < first < second < after_failure
         assert chat.stderr.count("[failed: ") == 1
 
+        dashboard = await up.wait_for_output(r"dashboard +(\S+)#(\w+)")
+        overview = (await http.get(dashboard[1] + "api/overview", headers={"x-token": dashboard[2]})).json()
+        assert [worker["models"] for worker in overview["fleet"]["workers"]] == [["echo"], ["echo"]]
+
         for command in (["top", "--once"], ["cache", "verify"], ["decisions", "list"]):
             result = await run_command([*SEGUE, *command], TIMEOUT_S)
             assert result.code == 0, result.output

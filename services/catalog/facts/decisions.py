@@ -9,7 +9,7 @@ After the object, a `BatchSummary` is written to etcd. Queries use the summaries
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TypedDict
 
 from blake3 import blake3
@@ -98,10 +98,9 @@ class DecisionLog:
         end = prefix + resume_batch.encode() + b"\0" if resume_batch else prefix_end(prefix)
         result = await self._etcd.read([GetRange(prefix, end, _BATCHES_PER_PAGE, descending=True)])
         (entries,) = result.reads
-        matches = await gather(self._search_batch(entry, query) for entry in entries)
 
         response = pb.ListDecisionsResponse(revision=result.revision)
-        for entry, records in zip(entries, matches, strict=True):
+        async for entry, records in self._search_lazily(entries, query, page_size):
             batch = entry.key.removeprefix(prefix).decode()
             offset = int(resume_offset) if batch == resume_batch else 0
             taken = records[::-1][offset : offset + page_size - len(response.records)]
@@ -132,6 +131,21 @@ class DecisionLog:
             raise UnknownDecisionError(request_id)
         records.sort(key=lambda record: (record.decided_ms, record.plan_id))
         return pb.GetDecisionResponse(records=records, revision=revision)
+
+    async def _search_lazily(
+        self, entries: Sequence[KeyValue], query: pb.ListDecisionsRequest, page_size: int
+    ) -> AsyncIterator[tuple[KeyValue, list[pb.DecisionRecord]]]:
+        """Yield each batch with its matches. Parsing is slow, so only about a page of records is read ahead."""
+        group: list[KeyValue] = []
+        group_records = 0
+        for entry in entries:
+            group.append(entry)
+            group_records += json.loads(entry.value)["count"]
+            if group_records >= page_size or entry is entries[-1]:
+                matches = await gather(self._search_batch(member, query) for member in group)
+                for found in zip(group, matches, strict=True):
+                    yield found
+                group, group_records = [], 0
 
     async def _search_batch(self, entry: KeyValue, query: pb.ListDecisionsRequest) -> list[pb.DecisionRecord]:
         """Return a batch's matching records, oldest first. An unreadable batch is logged and skipped."""

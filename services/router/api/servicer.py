@@ -169,7 +169,9 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         return views.explain_response(explanation)
 
     async def ListWorkers(self, request: router_pb2.ListWorkersRequest, context: Any) -> router_pb2.ListWorkersResponse:
-        return self._list_workers()
+        response = self._list_workers()
+        response.waiting, response.held = self._machine.waiting, self._machine.held
+        return response
 
     async def GetPool(self, request: router_pb2.GetPoolRequest, context: Any) -> router_pb2.GetPoolResponse:
         return self._pool.get()

@@ -71,6 +71,14 @@ async def test_pages_run_from_newest_to_oldest_across_batches(
     assert await listed_ids(catalog, request_id="r0") == ["r0"]
 
 
+async def test_listing_does_not_read_batches_beyond_its_page(catalog: RunningCatalog) -> None:
+    older = await append(catalog, decision("older", 1_000))
+    await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
+    await catalog.store.put(older.key, b"reading this would be counted")
+    assert len((await catalog.stub.ListDecisions(pb.ListDecisionsRequest(page_size=2))).records) == 2
+    assert catalog.metric("segue_catalog_unreadable_decisions_total") == 0
+
+
 async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
     await append(catalog, decision("r0", 1_000), decision("r1", 1_001))
     await append(catalog, decision("r2", 1_002), decision("r3", 1_003, "w2", declined_by="w1"))

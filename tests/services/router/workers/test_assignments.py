@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from libs.contracts.segue.v1 import router_pb2
 from libs.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -323,6 +324,8 @@ async def test_without_a_worker_a_request_waits_for_one() -> None:
         stream = await harness.ingress.submit()
         await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
         assert harness.metric("queue_length") == harness.metric("active", phase="waiting") == 1
+        listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest())
+        assert (listed.waiting, listed.held) == (1, 0)
         async with scripted_worker("late", Job.run) as late:
             await harness.catalog.put(late.endpoint)
             end = await stream.completed(4)

@@ -1,4 +1,4 @@
-"""Render a router's GetPool response for `segue top`: a summary, its endpoints, its tunnels and traffic counters.
+"""Render a router's GetPool response for `segue top --tunnels`: a summary, endpoints, tunnels and traffic counters.
 
 A *writer* is one tunnel to a worker, its *contour* is its state (Warm, Active or Draining), and a *route* is one
 request on it. A *cell* is one model in one zone, a *family* is IPv4 or IPv6, and an endpoint's *floor* is its target

@@ -1,4 +1,4 @@
-"""The rendering of `segue top`."""
+"""The rendering of `segue top --tunnels`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from cli.top.view import Sample, format_age, render, short_cell
+from cli.top.tunnels import Sample, format_age, render, short_cell
 from libs.contracts.segue.v1 import pool_pb2 as pb
 
 CELL = "ab" * 32 + "@north"

@@ -1,0 +1,151 @@
+// The chat box. Like `segue chat`, it leaves a failed or stopped turn out of the history.
+
+import { bar, byId, call, count, duration, empty, html, key, problem, sleep } from "./common.js";
+import { showDecision } from "./decision.js";
+
+const TEMPERATURE = 0.2;
+const MODELS_REFRESH_MS = 5000;
+
+let history = [];
+let apiKey = ""; // A key that the user enters is kept only here.
+let running = null; // The AbortController of the turn in progress.
+
+export async function startChat() {
+  newChat();
+  byId("new-chat").onclick = newChat;
+  byId("stop").onclick = () => running?.abort();
+  byId("chat-form").onsubmit = (event) => {
+    event.preventDefault();
+    if (!running && !byId("send").disabled && byId("message").value.trim()) runTurn(byId("message").value.trim());
+  };
+  byId("message").onkeydown = (event) => {
+    if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+    event.preventDefault();
+    byId("chat-form").requestSubmit();
+  };
+  byId("key-form").onsubmit = (event) => {
+    event.preventDefault();
+    apiKey = byId("key").value.trim();
+    loadModels();
+  };
+  while (true) {
+    // Without a valid key, asking again would only add to the ingress's count of refused requests.
+    if (!document.hidden && byId("key-form").hidden && !byId("model").value) await loadModels();
+    await sleep(MODELS_REFRESH_MS);
+  }
+}
+
+function newChat() {
+  running?.abort();
+  history = [];
+  byId("turns").replaceChildren(empty("Send two messages. The second turn reuses the KV cache of the first."));
+}
+
+async function loadModels() {
+  let failure = null;
+  try {
+    const { data } = await (await call("models", { headers: { "x-api-key": apiKey } })).json();
+    if (!data.length) throw new Error("No model is served yet. Wait until a worker is ready.");
+    const current = byId("model").value;
+    byId("model").replaceChildren(...data.map(({ id }) => new Option(id, id, false, id === current)));
+  } catch (error) {
+    failure = error;
+  }
+  const needsKey = failure?.status === 401;
+  const keyProblem = apiKey ? "The API refused this key (401)." : "The API needs a valid key (401). Enter one here.";
+  byId("chat-problem").textContent = needsKey ? keyProblem : failure?.message;
+  byId("chat-problem").hidden = !failure;
+  byId("key-form").hidden = !needsKey;
+  byId("model").hidden = byId("send").disabled = Boolean(failure);
+}
+
+async function runTurn(text) {
+  const messages = [...history, { role: "user", content: text }];
+  const answer = html("p", { class: "answer" });
+  const turn = html("div", { class: "turn", "aria-busy": true }, html("p", { class: "question" }, text), answer);
+  byId("turns").querySelector(".empty")?.remove();
+  byId("message").value = "";
+  appendAndFollow(byId("turns"), turn);
+  setRunning(new AbortController());
+  try {
+    const served = await streamAnswer(messages, (piece) => appendAndFollow(answer, piece));
+    history = [...messages, { role: "assistant", content: answer.textContent }];
+    appendAndFollow(turn, receipt(served));
+  } catch (error) {
+    const reason = running.signal.aborted ? "Stopped" : error.message.replace(/\.$/, "");
+    appendAndFollow(turn, problem(`${reason}. This turn is not kept.`));
+    if (!running.signal.aborted) byId("message").value ||= text;
+    if (error.status === 401) loadModels();
+  } finally {
+    turn.removeAttribute("aria-busy");
+    setRunning(null);
+  }
+}
+
+function setRunning(controller) {
+  running = controller;
+  byId("send").hidden = Boolean(running);
+  byId("stop").hidden = !running;
+}
+
+/** Append a child, and keep the end of the chat in view unless the user has scrolled up. */
+function appendAndFollow(parent, child) {
+  const turns = byId("turns");
+  const atEnd = turns.scrollHeight - turns.scrollTop - turns.clientHeight < 40;
+  parent.append(child);
+  if (atEnd || parent === turns) turns.scrollTop = turns.scrollHeight;
+}
+
+/** Pass each piece of the answer to `onText`, and return the response's `segue` object (docs/api.md). */
+async function streamAnswer(messages, onText) {
+  const body = JSON.stringify({
+    model: byId("model").value,
+    messages,
+    temperature: TEMPERATURE,
+    max_tokens: byId("max-tokens").valueAsNumber,
+    stream: true,
+    stream_options: { include_usage: true },
+  });
+  const options = { method: "POST", body, headers: { "x-api-key": apiKey }, signal: running.signal };
+  const reader = (await call("chat/completions", options)).body.pipeThrough(new TextDecoderStream()).getReader();
+  let served = null;
+  let unfinished = "";
+  for (let read = await reader.read(); !read.done; read = await reader.read()) {
+    const lines = (unfinished + read.value).split("\n");
+    unfinished = lines.pop();
+    for (const line of lines.filter((each) => each.startsWith("data: {"))) {
+      const chunk = JSON.parse(line.slice("data: ".length));
+      if (chunk.error) throw new Error(chunk.error.message);
+      if (chunk.choices[0]?.delta.content) onText(chunk.choices[0].delta.content);
+      served = chunk.segue ?? served;
+    }
+  }
+  if (!served) throw new Error("The stream ended before the answer was complete.");
+  return served;
+}
+
+/** Show where the prompt's KV cache came from. The API's `cached_tokens` includes the restored ones. */
+function receipt(served) {
+  const tiers = Object.entries(served.restored_by_tier).map(([tier, { tokens }]) => [tier, tokens]);
+  const onDevice = served.cached_tokens - served.restored_tokens;
+  const restoredFrom = served.restored_tokens ? ` (${tiers.map(([tier]) => tier).join(", ")})` : "";
+  const why = { class: "link", onclick: () => showDecision(served.request_id) };
+  return html(
+    "div",
+    { class: "receipt", "data-request": served.request_id },
+    bar({ device: onDevice, ...Object.fromEntries(tiers), computed: served.computed_tokens }),
+    html(
+      "p",
+      {},
+      key("device", `${count(onDevice)} cached`),
+      key(served.restored_tokens ? served.tier : "ram", `${count(served.restored_tokens)} restored${restoredFrom}`),
+      key("computed", `${count(served.computed_tokens)} computed`),
+    ),
+    html(
+      "p",
+      { class: "muted spread" },
+      `${served.workers?.join(" → ") ?? "unknown worker"} · TTFT ${duration(served.ttft_ms)}`,
+      html("button", why, "Why this worker?"),
+    ),
+  );
+}

@@ -1,0 +1,65 @@
+// Helpers for calling the server and building elements.
+// Text from the cluster or the model must reach the page only as a child given to `html` or `svg`, never as markup.
+
+export const SOURCES = {
+  device: "Device",
+  ram: "RAM",
+  ssd: "SSD",
+  peer: "Peer",
+  object: "Object store",
+  computed: "Computed",
+};
+
+export const byId = (id) => document.getElementById(id);
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+export const count = (value) => Math.round(value).toLocaleString("en-US");
+export const percent = (fraction) => (fraction == null ? "–" : `${Math.round(100 * fraction)}%`);
+export const duration = (ms) => (ms == null ? "–" : `${count(ms)} ms`);
+export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
+
+/** Call the dashboard's server. A failure throws an Error with a readable message and the HTTP `status`. */
+export async function call(path, { headers, ...options } = {}) {
+  const request = new Request(`api/${path}`, { ...options, headers: { ...headers, "x-token": location.hash.slice(1) } });
+  const response = await fetch(request).catch(() => {
+    throw new Error("The dashboard's server does not answer. Is `segue up` or `segue dashboard` still running?");
+  });
+  if (response.ok) return response;
+  const body = await response.json().catch(() => null);
+  const message = body?.error?.message ?? `The server answered with status ${response.status}.`;
+  throw Object.assign(new Error(message), { status: response.status });
+}
+
+function fill(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (typeof value === "function") element[name] = value;
+    else element.setAttribute(name, value);
+  }
+  element.append(...children.flat());
+  return element;
+}
+
+export const html = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
+export const svg = (tag, attributes = {}, ...children) =>
+  fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+
+export const empty = (text) => html("p", { class: "empty" }, text);
+export const problem = (text) => html("p", { class: "problem" }, text);
+export const key = (color, ...label) => html("span", { class: "key" }, html("i", { class: color }), ...label);
+
+/** A stacked bar. `parts` maps a color class to a size, and `total` is the size of a full bar. */
+export function bar(parts, total = sum(Object.values(parts))) {
+  const segments = Object.entries(parts).filter(([, size]) => size > 0).map(([color, size]) => {
+    const segment = html("i", { class: color, title: `${SOURCES[color] ?? color}: ${count(size)}` });
+    segment.style.width = `${(100 * size) / total}%`;
+    return segment;
+  });
+  return html("div", { class: "bar" }, segments);
+}
+
+/** A table. `columns` lists [heading, class], and each row lists its cells. */
+export function table(columns, rows) {
+  const line = (tag, cells) => html("tr", {}, cells.map((cell, i) => html(tag, { class: columns[i][1] ?? "" }, cell)));
+  const head = html("thead", {}, line("th", columns.map(([heading]) => heading)));
+  return html("table", {}, head, html("tbody", {}, rows.map((cells) => line("td", cells))));
+}

@@ -1,0 +1,52 @@
+"""The explanation of a routing decision names the rule that chose the worker."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cli.dashboard.explanation import explain
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import common_pb2
+
+
+def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> pb.DecisionRecord:
+    ranked = [common_pb2.Candidate(worker=f"w{index}", ttft_ms=ms) for index, ms in enumerate(ttfts_ms)]
+    attempt = pb.DecisionAttempt(attempt=1, choice=choice, outcome=pb.ATTEMPT_OUTCOME_COMPLETED)
+    return pb.DecisionRecord(prompt_tokens=1_200, ranked=ranked, attempts=[attempt], **fields)
+
+
+@pytest.mark.parametrize(
+    ("record", "reason"),
+    [
+        (decision([50, 900, 400]), "w0 had the lowest predicted TTFT: 50 ms against 400 ms on w2."),
+        (decision([51, 50]), "w0 won a tie"),
+        (decision([50]), "w0 was the only worker"),
+        (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
+        (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request"),
+        (decision([50, 900], choice=1), "w1 was chosen because w0 could no longer take the offer"),
+        (decision([90, 50], band_ms=100), "w0 was chosen to spread a burst"),
+    ],
+)
+def test_reason(record: pb.DecisionRecord, reason: str) -> None:
+    assert explain(record)[0].startswith(reason)
+
+
+def test_a_plan_of_only_device_hits_is_recognized() -> None:
+    record = decision([50])
+    record.ranked[0].tier = common_pb2.TIER_GPU
+    assert "only candidate with the prefix on its device" in explain(record)[0]
+
+
+def test_cached_prefix_and_a_decline_are_described() -> None:
+    record = decision([50, 900])
+    record.ranked[0].MergeFrom(common_pb2.Candidate(tier=common_pb2.TIER_SSD, cached_tokens=1_024))
+    record.attempts[0].outcome = pb.ATTEMPT_OUTCOME_DECLINED
+    record.attempts[0].decline = common_pb2.DECLINE_REASON_QUEUE_FULL
+    record.attempts.add(attempt=2, choice=1, outcome=pb.ATTEMPT_OUTCOME_COMPLETED)
+    assert explain(record)[1:] == [
+        "The router found 1,024 of the 1,200 input tokens on its SSD.",
+        "Attempt 1 on w0: declined, queue-full.",
+        "Attempt 2 on w1: completed.",
+    ]

@@ -1,0 +1,69 @@
+"""The default view of `segue top`, from the services' messages to the screen."""
+
+from __future__ import annotations
+
+from io import StringIO
+from typing import Any
+
+from rich.console import Console
+
+from cli.overview import NO_CATALOG, Fleet, Overview, summarize_traffic, summarize_worker
+from cli.top.summary import render
+from libs.contracts.segue.v1 import catalog_pb2 as pb
+from libs.contracts.segue.v1 import common_pb2, router_pb2
+
+
+def screen(overview: Overview) -> list[str]:
+    """Render at 80 columns, and return the lines with single spaces."""
+    console = Console(file=StringIO(), width=80)
+    console.print(render(overview))
+    return [" ".join(line.split()) for line in console.file.getvalue().splitlines()]
+
+
+def record(request_id: str, ttft_ms: float | None, usage: dict[str, Any], **fields: Any) -> pb.DecisionRecord:
+    """A decision whose first offer was declined, and whose second one was predicted to take 100 ms."""
+    outcome = pb.ATTEMPT_OUTCOME_COMPLETED if ttft_ms else pb.ATTEMPT_OUTCOME_CANCELLED
+    attempts = [
+        pb.DecisionAttempt(outcome=pb.ATTEMPT_OUTCOME_DECLINED, predicted_ttft_ms=1),
+        pb.DecisionAttempt(choice=1, outcome=outcome, predicted_ttft_ms=100, measured_ttft_ms=ttft_ms, usage=usage),
+    ]
+    ranked = [{"worker": "w0"}, {"worker": "w1"}]
+    return pb.DecisionRecord(request_id=request_id, decided_ms=10**12, ranked=ranked, attempts=attempts, **fields)
+
+
+def test_workers_show_their_state_queue_and_kv_usage() -> None:
+    load = {"active": 5, "waiting": 2, "queue_ms": 1_250, "pages": {"total": 100, "free": 50, "evictable": 20}}
+    heartbeat = {"lanes": 8, "page_tokens": 16, "load": load}
+    statuses = [
+        router_pb2.WorkerStatus(endpoint={"worker": "busy"}, heartbeat=heartbeat, tunnels=2, listed=True),
+        router_pb2.WorkerStatus(endpoint={"worker": "drained"}, listed=True),
+        router_pb2.WorkerStatus(endpoint={"worker": "[silent]"}, listed=True),
+    ]
+    fleet = Fleet("ready", 4, [summarize_worker(status, {"drained"}, {}) for status in statuses])
+    lines = screen(Overview("router:7000", fleet, traffic_error=NO_CATALOG))
+    assert lines[1:3] == ["workers 1 of 3 ready", "queue 3 running, 2 waiting on workers, 4 waiting in this router"]
+    assert "--catalog HOST:PORT" in lines[3]
+    assert lines[-3:] == ["busy ready 3/8 2 1,250 ███▒▒····· 30% 20%", "drained draining", "[silent] unreachable"]
+
+
+def test_hit_rate_and_ttft_count_each_request_once() -> None:
+    from_ssd = [{"tier": common_pb2.TIER_SSD, "tokens": 300}]
+    warm = {"cached_tokens": 500, "restored_tokens": 300, "restored_by_tier": from_ssd, "computed_tokens": 100}
+    traffic = summarize_traffic(
+        [
+            record("cold", 400, {"computed_tokens": 400}),
+            record("cold", 1, {"cached_tokens": 9_000, "computed_tokens": 1}, resumed_at=512),
+            record("warm", 80, warm),
+            record("cancelled", None, {}),
+        ]
+    )
+    assert {request.worker for request in traffic.requests} == {"w1"}
+    router, requests, hit_rate, ttft = screen(Overview("r:1", fleet_error="router at r:1: refused", traffic=traffic))
+    assert "refused" in router and "the latest 3" in requests and "1 did not complete" in requests
+    assert hit_rate == "hit rate 50% of tokens: device 20%, ram 0%, ssd 30%, peer 0%, object 0%"
+    assert ttft == "TTFT p50 80 ms, p95 400 ms; median prediction error 25%"
+
+
+def test_an_idle_cluster_has_no_statistics() -> None:
+    lines = screen(Overview("r:1", Fleet("no-map", 0, []), traffic=summarize_traffic([])))
+    assert lines[-1] == "requests none ended in the last hour"

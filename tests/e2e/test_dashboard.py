@@ -1,0 +1,157 @@
+"""`segue dashboard` in Chromium, and `segue top`, with a viewer's certificate on a cluster that requires API keys."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from playwright.async_api import Locator, Page, async_playwright, expect
+
+from cli.embedded.polling import poll
+from cli.keys.editor import generate_key
+from libs.contracts.segue.v1 import router_pb2, worker_pb2, worker_pb2_grpc
+from libs.service.access import Role
+from tests.e2e.support import SEGUE, TIMEOUT_S, cli_environment, deploy_tiny, recorded_attempts, run_segue
+from tests.support.certificates import Pki
+from tests.support.deployment import Deployment
+from tests.support.processes import start_process
+
+CHROMIUM = shutil.which("chromium")
+MARKUP = "<img src=x><b>bold</b>"
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="unsupported here: chromium is not on PATH")]
+
+
+@asynccontextmanager
+async def open_page() -> AsyncIterator[Page]:
+    """Yield a browser tab. An uncaught exception or a breach of the content security policy fails the test."""
+    errors: list[str] = []
+    expect.set_options(timeout=TIMEOUT_S * 1_000)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=CHROMIUM)
+        page = await browser.new_page(viewport={"width": 1_440, "height": 900})
+        page.set_default_timeout(TIMEOUT_S * 1_000)
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda line: errors.append(line.text) if "Content Security Policy" in line.text else None)
+        try:
+            yield page
+        finally:
+            print(errors, await page.locator("body").inner_text())
+            await browser.close()
+    assert not errors
+
+
+async def send(page: Page, text: str) -> Locator:
+    """Send a chat message, and return its turn once that has ended."""
+    turn = page.locator(".turn").nth(await page.locator(".turn").count())
+    await page.get_by_label("Message").fill(text)
+    await page.get_by_role("button", name="Send").click()
+    await expect(turn.locator(".receipt, .problem")).to_be_visible()
+    return turn
+
+
+async def route_only_to(page: Page, deployment: Deployment, name: str) -> None:
+    """Drain the other workers at the router, and wait until the page shows that."""
+    for worker in sorted(deployment.cluster.workers, key=lambda worker: worker != name):
+        request = router_pb2.DrainEndpointRequest(worker=worker, resume=worker == name)
+        await deployment.admin.router.DrainEndpoint(request, timeout=TIMEOUT_S)
+        await expect(page.locator("#workers tr", has_text=worker)).to_contain_text(
+            "ready" if worker == name else "draining"
+        )
+
+
+async def wait_for_checkpoints(deployment: Deployment, name: str) -> None:
+    cluster = deployment.cluster
+    async with cluster.open_channel(cluster.workers[name].target, Role.WORKER) as channel:
+        stub = worker_pb2_grpc.WorkerStub(channel)
+        async for _ in poll(f"{name} has stored its KV cache"):
+            if not (await stub.Describe(worker_pb2.DescribeRequest(), timeout=TIMEOUT_S)).checkpoints_pending:
+                break
+
+
+async def check_receipt(deployment: Deployment, turn: Locator) -> tuple[int, int]:
+    """Compare a turn's token counts with the router's record. Return its reused and its computed tokens."""
+    receipt = turn.locator(".receipt")
+    (attempt,) = await recorded_attempts(deployment, await receipt.get_attribute("data-request"))
+    usage = attempt.usage
+    counts = [usage.cached_tokens - usage.restored_tokens, usage.restored_tokens, usage.computed_tokens]
+    labels = [f"{count:,} {name}" for count, name in zip(counts, ("cached", "restored", "computed"), strict=True)]
+    await expect(receipt.locator(".key")).to_have_text([re.compile(f"^{label}") for label in labels])
+    return usage.cached_tokens, usage.computed_tokens
+
+
+async def check_empty_cluster_and_enter_the_key(page: Page, key: str) -> None:
+    await expect(page.locator("#workers tbody tr")).to_contain_text(["worker-0readytiny", "worker-1readytiny"])
+    await expect(page.locator("#requests")).to_contain_text("No requests yet")
+    await expect(page.locator("#chat-problem")).to_contain_text("needs a valid key (401)")
+    await page.get_by_label("API key").fill(key)
+    await page.get_by_role("button", name="Use key").click()
+    await expect(page.get_by_label("Model")).to_have_value("tiny")
+
+
+async def check_conversation_and_its_statistics(page: Page, deployment: Deployment) -> None:
+    await page.get_by_label("Max tokens").fill("8")
+    await route_only_to(page, deployment, "worker-0")
+    cold, first_computed = await check_receipt(deployment, await send(page, "Tell me about the sea. " * 40))
+    second = await send(page, "And the sky?")
+    reused, second_computed = await check_receipt(deployment, second)
+    assert cold == 0 and reused > second_computed
+
+    await wait_for_checkpoints(deployment, "worker-0")
+    await route_only_to(page, deployment, "worker-1")
+    third = await send(page, "Go on.")
+    await third.get_by_role("button", name="Why this worker?").click()
+    restored, third_computed = await check_receipt(deployment, third)
+    assert re.search(r"[1-9][\d,]* restored \((peer|object)", await third.inner_text())
+    await expect(page.locator("#decision")).to_contain_text(re.compile("worker-1 was .*(on a peer|object store)"))
+    await expect(page.locator("#decision tr", has_text="✓")).to_contain_text("worker-1")
+
+    computed = first_computed + second_computed + third_computed
+    await expect(page.locator("#requests tbody tr")).to_have_count(3)
+    await expect(page.locator("#ttft circle")).to_have_count(3)
+    await expect(page.locator("#tiers tr", has_text="Computed").locator("td").nth(2)).to_have_text(f"{computed:,}")
+    await page.locator("#requests tbody tr").last.click()
+    await expect(page.locator("#decision")).to_contain_text("compute the whole input")
+
+    top = json.loads((await run_segue(deployment, "top", "--json", role=Role.VIEWER)).stdout)["traffic"]
+    assert top["hit_rate"] == pytest.approx((reused + restored) / (reused + restored + computed))
+    assert top["tokens"]["peer"] + top["tokens"]["object"] == restored
+
+
+async def check_markup_stays_text(page: Page) -> None:
+    """The tiny model cannot be made to write HTML, so the browser supplies this answer, which also ends early."""
+    event = f"data: {json.dumps({'choices': [{'delta': {'content': MARKUP}}]})}\n\n"
+    await page.route("**/api/chat/completions", lambda route: route.fulfill(body=event), times=1)
+    turn = await send(page, MARKUP)
+    await expect(turn.locator("p")).to_contain_text([MARKUP, MARKUP, "The stream ended before"])
+    await expect(turn.locator("img, b")).to_have_count(0)
+
+
+async def test_dashboard_from_first_visit_to_a_lost_router(tmp_path: Path) -> None:
+    key, keys_file, pki = generate_key(), tmp_path / "keys.json", Pki(tmp_path / "pki")
+    keys_file.write_text(json.dumps({"keys": {key: "alice"}}))
+    async with deploy_tiny(tls_dir=pki.folder, ingress_settings={"keys_file": str(keys_file)}, restart=False) as live:
+        command = [*SEGUE, "dashboard", "--url", live.cluster.base_url, "--api-key", "wrong"]
+        async with start_process(command, env=cli_environment(live, Role.VIEWER)) as process, open_page() as page:
+            link = (await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S)).decode().split()[-1]
+            await page.goto(link)
+            await check_empty_cluster_and_enter_the_key(page, key)
+            await check_conversation_and_its_statistics(page, live)
+            await check_markup_stays_text(page)
+
+            live.cluster.routers[0].kill()
+            await expect(page.locator("#problems")).to_contain_text(f"router at {live.cluster.router_target}")
+            await expect(page.locator("#workers")).to_have_text("The router cannot be reached.")
+            await expect(page.locator("#requests tbody tr")).to_have_count(3)
+
+            process.send_signal(signal.SIGINT)
+            _, stderr = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+            assert process.returncode == 0 and b"Traceback" not in stderr, stderr
+            await expect(page.locator("#problems")).to_contain_text("server does not answer")
