@@ -56,7 +56,7 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
         modes = {
             "off": run_worker(folder),
             "on": run_worker(folder, stores, chunk_dir=scratch / "on"),
-            "saturated": run_worker(folder, stores, chunk_dir=scratch / "full", staging_bytes=chunk_bytes * 3 // 2),
+            "saturated": run_worker(folder, stores, chunk_dir=scratch / "full", staging_bytes=chunk_bytes * 5 // 2),
         }
         workers = {mode: await stack.enter_async_context(context) for mode, context in modes.items()}
         text, gaps = PromptGenerator(folder, seed=38), defaultdict(list)

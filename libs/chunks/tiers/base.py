@@ -150,7 +150,8 @@ class OwnedBuffer:
         self.verified = True
 
     def release(self) -> None:
-        """Do nothing: the memory is freed with its last reference."""
+        """Drop this reference to the bytes, because the buffer object may outlive its share of a memory budget."""
+        self.data = memoryview(b"")
 
 
 class Source(Protocol):

@@ -50,7 +50,7 @@ class CheckpointSettings:
     """Limits of the checkpointer.
 
     Attributes:
-        staging_bytes: Maximum host memory for chunks that are captured but not yet uploaded.
+        staging_bytes: Maximum host memory for chunks between capture and upload. It must hold at least two.
         max_pending: Maximum chunks in the queue.
         timeout_s: A chunk is dropped if it waits this long for its upload, or is not durable this long after the
             upload began. Reused chunks get longer.

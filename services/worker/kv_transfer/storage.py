@@ -130,13 +130,13 @@ async def open_storage(
         open_peer: Opens a channel to another worker's HOST:PORT.
 
     Raises:
-        StorageError: If the bucket or the SSD directory is unusable, or the staging memory cannot hold one chunk.
+        StorageError: If the bucket or the SSD directory is unusable, or the staging memory is less than two chunks.
     """
-    chunk_bytes = max_encoded_bytes(layout, CHUNK_TOKENS)
-    if settings.checkpoint.staging_bytes < chunk_bytes:
+    capture_bytes = 2 * max_encoded_bytes(layout, CHUNK_TOKENS)
+    if settings.checkpoint.staging_bytes < capture_bytes:
         raise StorageError(
-            f"staging_bytes is {settings.checkpoint.staging_bytes}, which cannot hold one chunk of this model",
-            remedy=f"set it to at least {chunk_bytes}",
+            f"staging_bytes is {settings.checkpoint.staging_bytes}, too small to capture a chunk of this model",
+            remedy=f"set it to at least {capture_bytes}",
         )
     counts = StorageCounts()
     client = CatalogClient(catalog, settings.catalog_timeout_s)
@@ -155,9 +155,9 @@ def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSetting
         default = max(_MIN_DEFAULT_BUDGET_BYTES, chunks * max_encoded_bytes(layout, CHUNK_TOKENS))
         return default if configured is None else int(configured)
 
-    # In each direction, one more chunk is being copied to or from the device.
+    # In each direction, one more chunk is being copied to or from the device. A capture holds its chunk twice.
     fetch_bytes = budget(settings.fetch_bytes, settings.fetch_concurrency + 1)
-    staging_bytes = budget(settings.staging_bytes, settings.upload_concurrency + CACHE_THREADS + 1)
+    staging_bytes = budget(settings.staging_bytes, settings.upload_concurrency + CACHE_THREADS + 2)
     ssd = None
     if settings.chunk_dir is not None:
         ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))

@@ -89,9 +89,11 @@ class ChunkCheckpointer:
         self._tracer = CheckpointTracer()
         self._capture_executor = background_executor(1, "capture")
         self._cache_executor = background_executor(CACHE_THREADS, "cache-write")
-        self._max_uploads = _max_uploads(settings, layout)
+        # The chunk being captured exists twice until it is encoded, so one chunk is set aside for the engine's copy.
+        staging_bytes = settings.staging_bytes - max_encoded_bytes(layout, CHUNK_TOKENS)
+        self._max_uploads = _max_uploads(settings.upload_concurrency, staging_bytes, layout)
         self._upload_executor = background_executor(self._max_uploads, "upload")
-        self._staging = Staging(settings.staging_bytes, counts, can_spill=bool(tiers.local.tiers))
+        self._staging = Staging(staging_bytes, counts, can_spill=bool(tiers.local.tiers))
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         # Chunks that were already in S3. They are copied to RAM and SSD when nothing else awaits capture.
         # Their settlements wait for the copy, because an engine need not capture a settled range.
@@ -502,12 +504,12 @@ class ChunkCheckpointer:
             await self._wait_for_change()
 
 
-def _max_uploads(settings: CheckpointSettings, layout: Layout) -> int:
+def _max_uploads(concurrency: int, staging_bytes: int, layout: Layout) -> int:
     """Limit the concurrency so that stalled uploads leave staging memory for one capture."""
-    fitting = max(1, settings.staging_bytes // max_encoded_bytes(layout, CHUNK_TOKENS) - 1)
-    if fitting < settings.upload_concurrency:
+    fitting = max(1, staging_bytes // max_encoded_bytes(layout, CHUNK_TOKENS) - 1)
+    if fitting < concurrency:
         log.warning("staging_bytes is too small for upload_concurrency; raise or unset it", concurrent_uploads=fitting)
-    return min(fitting, settings.upload_concurrency)
+    return min(fitting, concurrency)
 
 
 async def _run_on(executor: Executor, work: Callable[[], T]) -> T:

@@ -8,6 +8,7 @@ from libs.controller.protocol import Tier
 from services.worker.kv_transfer.base import DiskUsage
 from services.worker.kv_transfer.catalog.replicas import ReplicaReporter
 from services.worker.kv_transfer.catalog.usage import UsageReporter
+from services.worker.kv_transfer.checkpoint.capture import max_encoded_bytes
 from services.worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from services.worker.kv_transfer.promoter import Promoter
 from services.worker.kv_transfer.settings import CheckpointSettings
@@ -52,9 +53,10 @@ async def test_storage_works_without_local_tiers(start_worker):
     assert (worker.storage.volume_id, worker.storage.disk_usage()) == ("", DiskUsage(0, 0))
 
 
-async def test_startup_fails_if_staging_cannot_hold_a_chunk(start_worker):
-    with pytest.raises(StorageError, match="staging_bytes is 180000"):
-        await start_worker(checkpoint=CheckpointSettings(staging_bytes=180_000))
+async def test_startup_fails_if_staging_cannot_hold_a_chunk_twice(start_worker, model):
+    needed = 2 * max_encoded_bytes(model.layout, 256)
+    with pytest.raises(StorageError, match=f"staging_bytes is {needed - 1}.*at least {needed}"):
+        await start_worker(checkpoint=CheckpointSettings(staging_bytes=needed - 1))
 
 
 async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):

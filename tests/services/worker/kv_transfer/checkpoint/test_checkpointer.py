@@ -70,7 +70,7 @@ async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, mo
 
 async def test_chunks_wait_in_order_for_staging_memory(start_worker):
     one_chunk = capture.max_encoded_bytes(LAYOUT, 256)
-    worker = await start_worker(checkpoint=CheckpointSettings(staging_bytes=one_chunk))
+    worker = await start_worker(checkpoint=CheckpointSettings(staging_bytes=2 * one_chunk))
     with sampled(worker.store, "put", lambda: worker.counts.checkpoint.staged_bytes) as staged_during_uploads:
         entries = await worker.save()
     assert 0 < max(staged_during_uploads) <= one_chunk

@@ -104,7 +104,7 @@ def lose_objects(bucket, entries) -> None:
 @pytest.mark.slow
 async def test_three_times_the_kv_cache_is_served_while_s3_is_stalled(start, bucket):
     prompts = [random_tokens(1_024, seed) for seed in range(12)]
-    worker = await start(staging_bytes=capture.max_encoded_bytes(LAYOUT, 256), timeout_s=3_600)
+    worker = await start(staging_bytes=2 * capture.max_encoded_bytes(LAYOUT, 256), timeout_s=3_600)
     counts = worker.counts.checkpoint
     with stalled(worker.store, "put") as uploading:
         for prompt in prompts:

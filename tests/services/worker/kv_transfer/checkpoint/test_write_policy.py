@@ -22,7 +22,7 @@ from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, FakeEn
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
 
-ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, staging_bytes=2 * max_encoded_bytes(LAYOUT, 256))
+ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, staging_bytes=3 * max_encoded_bytes(LAYOUT, 256))
 
 
 def llama_layout(layers: int) -> Layout:

@@ -5,6 +5,7 @@ Closing a worker at the end of each test also checks that no memory or lease is 
 
 import asyncio
 import time
+import weakref
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
@@ -115,6 +116,21 @@ async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, st
     with sampled(hedged_read.ReadPool, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
         assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(4))) == [COMPLETE] * 4
     assert 0 < max(held_bytes) <= max(chunk_bytes, limit)
+
+
+async def test_a_loaded_chunk_is_freed_before_its_share_of_the_limit_is_reused(start_worker, stored):
+    worker = await start_worker(ssd_bytes=0, restore=replace(RESTORE, fetch_bytes=1))
+    downloads, chunks_in_memory, get = [], [], worker.store.get
+
+    def tracked_get(key, size, **options):
+        buffer = get(key, size, **options)
+        downloads.append((key.hash, weakref.ref(buffer.data.obj)))
+        chunks_in_memory.append(len({chunk_hash for chunk_hash, memory in downloads if memory() is not None}))
+        return buffer
+
+    with patch.object(worker.store, "get", tracked_get):
+        assert await worker.try_restore(stored) == COMPLETE
+    assert chunks_in_memory == [1] * RESTORED_OBJECTS
 
 
 # --- Time limits ---
