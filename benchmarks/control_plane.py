@@ -7,15 +7,15 @@ Echo workers stand in for the model. Each request is a streamed chat with a new 
 - Long answers come from workers that take 20 ms per step. Tokens then arrive one by one, as they do from a GPU. Faster
   workers would let the services handle several tokens of a stream at once, which flatters the cost of a token.
 
-CPU time is that of whole processes, with all their threads and the kernel's share. It is read from Linux's `/proc`.
+CPU time is that of whole processes, with all their threads and the kernel's share. Reading it needs Linux.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import ctypes
 import json
-import os
 import random
 import statistics
 import sys
@@ -55,11 +55,11 @@ class Case:
 
 
 CASES = {
-    "one_client": Case(replicas=1, step_ms=0, clients=1, requests=80, tokens=16),
-    "one_client_two_replicas": Case(replicas=2, step_ms=0, clients=1, requests=80, tokens=16),
-    "32_clients": Case(replicas=1, step_ms=0, clients=32, requests=256, tokens=16),
-    "32_clients_two_replicas": Case(replicas=2, step_ms=0, clients=32, requests=256, tokens=16),
-    "long_answers": Case(replicas=1, step_ms=20, clients=64, requests=64, tokens=128),
+    "one_client": Case(replicas=1, step_ms=0, clients=1, requests=50, tokens=16),
+    "one_client_two_replicas": Case(replicas=2, step_ms=0, clients=1, requests=50, tokens=16),
+    "32_clients": Case(replicas=1, step_ms=0, clients=32, requests=160, tokens=16),
+    "32_clients_two_replicas": Case(replicas=2, step_ms=0, clients=32, requests=160, tokens=16),
+    "long_answers": Case(replicas=1, step_ms=20, clients=32, requests=32, tokens=200),
 }
 
 
@@ -76,8 +76,10 @@ class Target:
 
 
 def _cpu_ms(child: Child) -> float:
-    user, system = Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return 1_000 * (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    clock = ctypes.c_int()  # The times in /proc advance in steps of 10 ms, which is too coarse for a short round.
+    if child.pid is None or ctypes.CDLL(None).clock_getcpuclockid(child.pid, ctypes.byref(clock)):
+        raise RuntimeError(f"{child.spec.name} has exited; its last output was {list(child.tail)}")
+    return 1_000 * time.clock_gettime(clock.value)
 
 
 @asynccontextmanager
@@ -163,7 +165,7 @@ async def measure(target: Target, case: Case, rng: random.Random) -> dict[str, f
 
 async def run(names: list[str], rounds: int, trace: bool) -> None:
     """Start the clusters and measure the cases in turns, after one warm-up round."""
-    rng = random.Random(0)  # noqa: S311
+    rng = random.Random(0)
     samples: dict[str, list[dict[str, float]]] = defaultdict(list)
     async with AsyncExitStack() as stack:
         endpoint = (await stack.enter_async_context(otlp_receiver())).endpoint if trace else None
