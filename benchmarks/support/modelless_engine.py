@@ -1,0 +1,80 @@
+"""The native engine's KV cache and uploader without a model, for measuring transfers at any model's size."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from libs.chunks.cost import CostMeter
+from libs.continuation.objects import ObjectView
+from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost
+from libs.paging.tables import GroupPages
+from services.worker.engines.base import (
+    EngineInfo,
+    GroupKV,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    TokensGenerated,
+    catalog_groups,
+)
+from services.worker.engines.echo.model import echo_model
+from services.worker.engines.native.attention.kv_cache import KVCache
+from services.worker.engines.native.upload import Uploader
+from services.worker.engines.paged.engine import PagedEngine
+from services.worker.engines.paged.job import Job
+
+
+class ModellessEngine(PagedEngine):
+    """Answers every prompt at once with one token. The bytes that are in its pages count as the prompt's KV cache."""
+
+    def __init__(self, kv: KVCache) -> None:
+        max_context = min(kv.pages.values()) * kv.page_size
+        model = replace(echo_model("modelless", max_context, vocab_size=512), groups=catalog_groups(kv.layout))
+        super().__init__(EngineInfo(model, "modelless", kv.layout, kv.page_size, 1, max_context), kv.pages)
+        self._kv = kv
+        self._uploader = Uploader(kv)
+
+    @property
+    def load_meter(self) -> CostMeter:
+        return self._uploader.meter
+
+    async def warm_up(self) -> None:
+        """Measure nothing. Without prefill costs, a restore is never abandoned for being slow."""
+
+    def prefill_costs(self) -> Sequence[PrefillCost]:
+        return ()
+
+    def decode_costs(self) -> Sequence[DecodeCost]:
+        return ()
+
+    def _start_loop(self) -> None:
+        pass
+
+    async def _stop_loop(self) -> None:
+        self._uploader.close()
+
+    def _enqueue(self, job: Job) -> None:
+        start, end = job.pages.begin().start, len(job.request.tokens)
+        job.pages.prepare(end)
+        job.pages.computed(end)
+        self._emit(
+            [
+                JobStarted(job.assignment, start),
+                PrefillFinished(job.assignment, end - start),
+                TokensGenerated(job.assignment, (0,)),
+                JobEnded(job.assignment, FinishReason.LENGTH),
+            ]
+        )
+
+    def _abort(self, assignment: AssignmentId) -> None:
+        pass
+
+    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+        return 0.0
+
+    async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        await self._uploader.upload(targets, objects)
+
+    def _read_pages(self, source: GroupPages) -> GroupKV:
+        return self._kv.export(source)
