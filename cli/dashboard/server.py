@@ -123,7 +123,7 @@ class _Api:
             request.method,
             self._api_url.rstrip("/") + request.url.path.removeprefix("/api"),
             content=await request.body(),
-            headers={"authorization": f"Bearer {key}".encode(), "content-type": b"application/json"},
+            headers={b"authorization": f"Bearer {key}".encode(), b"content-type": b"application/json"},
         )
         try:
             answer = await self._http.send(call, stream=True)
