@@ -15,55 +15,29 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
-import os
 import shutil
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
 
 from benchmarks.support.report import spread, write_report
+from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
+from benchmarks.support.streams import Client, Stream, decode_rate
 from cli.demo.admin_client import describe, read_metric
-from cli.embedded.children import ChildSpec, Supervisor
+from cli.embedded.children import Supervisor
 from cli.embedded.cluster import available_cores
 from cli.embedded.models import DEMO_MODEL
-from cli.embedded.polling import poll
 from cli.embedded.ports import free_ports
 from libs.continuation.chain import CHUNK_TOKENS
-from services.worker.engines.vllm.factory import host_environment, vllm_arguments
 from services.worker.settings import WorkerSettings
 from tests.support.deployment import Deployment, deploy
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.prompts import PromptGenerator
 
 NEW_TURN_TOKENS = 16
-TIMEOUT_S = 900.0
-
-
-@dataclass
-class Stream:
-    """One answer: when it was requested, when each token arrived, and Segue's account of how it was served."""
-
-    sent_s: float
-    arrivals_s: list[float] = field(default_factory=list)
-    served: Mapping[str, Any] = field(default_factory=dict)
-
 
 Batch = Sequence[Stream]
 Round = Mapping[str, Batch]
 """The answers to the same prompts, by server name."""
-
-
-def decode_rate(batch: Batch) -> float:
-    """Return the tokens per second between the last stream's first token and the first stream's last."""
-    start, end = max(stream.arrivals_s[0] for stream in batch), min(stream.arrivals_s[-1] for stream in batch)
-    if end <= start:
-        raise SystemExit("the streams never decoded together: raise --output-tokens or --kv-cache-bytes")
-    # Counting gaps per stream keeps the steps at the window's edges from counting for only some of the streams.
-    windows = [[arrival for arrival in stream.arrivals_s if start <= arrival <= end] for stream in batch]
-    return sum((len(window) - 1) / (window[-1] - window[0]) for window in windows)
 
 
 def end_to_end_rate(batch: Batch) -> float:
@@ -72,7 +46,7 @@ def end_to_end_rate(batch: Batch) -> float:
 
 
 def ttft_ms(batch: Batch) -> float:
-    return (batch[0].arrivals_s[0] - batch[0].sent_s) * 1e3
+    return batch[0].ttft_ms
 
 
 def compare(rounds: Sequence[Round], metric: Callable[[Batch], float], first: str, second: str) -> dict[str, object]:
@@ -88,7 +62,8 @@ class Comparison:
     def __init__(self, segue: Deployment, plain_url: str, rounds: int) -> None:
         self._segue = segue
         (self._worker,) = segue.cluster.workers.values()
-        self._urls = {"segue": segue.cluster.base_url, "plain": plain_url}
+        urls = {"segue": segue.cluster.base_url, "plain": plain_url}
+        self._clients = {name: Client(segue.http, url, segue.model) for name, url in urls.items()}
         self._rounds = range(rounds)
         self._text = PromptGenerator(segue.model_folder, seed=17)
 
@@ -114,7 +89,7 @@ class Comparison:
         print(f"restarting the worker {'with' if keep_ssd else 'without'} its SSD", file=sys.stderr)
         histories = [self._text.prompt(history_tokens) for _ in self._rounds]
         for history in histories:
-            await self._stream("segue", history, 1)
+            await self._clients["segue"].complete(history, 1)
             await self._segue.admin.wait_until_durable(history)
         await self._restart_worker(keep_ssd)
         rounds, recomputed = [], []
@@ -143,63 +118,11 @@ class Comparison:
 
     async def _round(self, number: int, prompts: Sequence[list[int]], output_tokens: int) -> Round:
         batches = {}
-        for server in sorted(self._urls, reverse=number % 2 == 1):
-            batches[server] = await asyncio.gather(*(self._stream(server, prompt, output_tokens) for prompt in prompts))
-            # Segue's uploads must not take CPU time from the next measurement.
-            async for _ in poll("the worker has finished its checkpoints"):
-                status = await describe(self._worker.target)
-                if not status.assignments and not status.checkpoints_pending:
-                    break
+        for server in sorted(self._clients, reverse=number % 2 == 1):
+            client = self._clients[server]
+            batches[server] = await asyncio.gather(*(client.complete(prompt, output_tokens) for prompt in prompts))
+            await wait_for_checkpoints(self._worker)
         return batches
-
-    async def _stream(self, server: str, prompt: list[int], output_tokens: int) -> Stream:
-        body = {
-            "model": self._segue.model,
-            "prompt": prompt,
-            "max_tokens": output_tokens,
-            "temperature": 0,
-            "ignore_eos": True,
-            "return_token_ids": True,
-            "stream": True,
-            "stream_options": {"include_usage": True},
-        }
-        stream, url = Stream(time.perf_counter()), f"{self._urls[server]}/completions"
-        async with self._segue.http.stream("POST", url, json=body, timeout=TIMEOUT_S) as response:
-            async for line in response.raise_for_status().aiter_lines():
-                if line.startswith("data: {"):
-                    event = json.loads(line.removeprefix("data: "))
-                    assert "error" not in event, f"{server}: {event}"
-                    stream.served = event.get("segue") or stream.served
-                    for choice in event["choices"]:
-                        stream.arrivals_s += [time.perf_counter()] * len(choice.get("token_ids") or ())
-        assert len(stream.arrivals_s) == output_tokens, f"{server} sent {len(stream.arrivals_s)} tokens"
-        return stream
-
-
-def plain_vllm(segue: Deployment, settings: WorkerSettings, port: int) -> ChildSpec:
-    """Describe `vllm serve` on loopback, with the arguments and the environment that the worker gives its engine."""
-    environment = host_environment(settings, os.environ) | {
-        "VLLM_HOST_IP": "127.0.0.1",
-        "GLOO_SOCKET_IFNAME": "lo",
-        "NCCL_SOCKET_IFNAME": "lo",
-        "VLLM_NO_USAGE_STATS": "1",
-        "OPENBLAS_NUM_THREADS": "1",
-    }
-    if DEVICE == "cpu":
-        # As under Segue, and as on a GPU, a single rank then shares the scheduler's process.
-        environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
-
-    async def is_ready() -> bool:
-        return (await segue.http.get(f"http://127.0.0.1:{port}/health", timeout=5)).is_success
-
-    argv = (
-        *(settings.vllm_python, "-P", "-m", "vllm.entrypoints.cli.main", "serve", str(segue.model_folder)),
-        *("--served-model-name", segue.model, "--host", "127.0.0.1", "--port", str(port)),
-        *vllm_arguments(settings),
-    )
-    return ChildSpec(
-        "vllm serve", argv, environment, probe=is_ready, probe_interval_s=0.5, ready_timeout_s=TIMEOUT_S, restart=False
-    )
 
 
 async def measure(args: argparse.Namespace) -> dict[str, object]:
@@ -209,7 +132,7 @@ async def measure(args: argparse.Namespace) -> dict[str, object]:
     print("starting Segue and vllm serve", file=sys.stderr)
     async with deploy(args.model, engine="vllm", workers=1, worker_settings=settings) as segue, Supervisor() as plain:
         (port,) = free_ports(1)
-        await plain.start(plain_vllm(segue, WorkerSettings(**settings), port))
+        await plain.start(plain_vllm(segue.http, segue.model_folder, segue.model, WorkerSettings(**settings), port))
         comparison = Comparison(segue, f"http://127.0.0.1:{port}/v1", args.rounds)
         return {
             "device": DEVICE,

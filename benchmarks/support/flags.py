@@ -1,0 +1,24 @@
+"""Command-line flags of the benchmarks that compare several systems."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Collection
+from dataclasses import fields
+from typing import TypeVar
+
+SettingsT = TypeVar("SettingsT")
+
+
+def parse_flags(
+    parser: argparse.ArgumentParser, settings: type[SettingsT], systems: Collection[str]
+) -> tuple[SettingsT, argparse.Namespace]:
+    """Add `--systems` and a flag for each field of the `settings` dataclass. Return the settings and all arguments."""
+    parser.add_argument(
+        "--systems", nargs="*", choices=systems, default=list(systems), help="with none, show the saved results"
+    )
+    for field in fields(settings):
+        flag = "--" + field.name.replace("_", "-")
+        parser.add_argument(flag, type=type(field.default), default=field.default, help="default: %(default)r")
+    args = parser.parse_args()
+    return settings(**{field.name: getattr(args, field.name) for field in fields(settings)}), args

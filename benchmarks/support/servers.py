@@ -1,0 +1,135 @@
+"""Start Segue and the servers that it is compared with, on loopback. `make bench` installs the other servers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+import httpx
+
+from benchmarks.support.report import REPORTS
+from cli.demo.admin_client import describe
+from cli.embedded.children import ChildSpec, Probe, Sink
+from cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
+from cli.embedded.polling import poll
+from services.worker.engines.vllm.factory import host_environment, vllm_arguments
+from services.worker.settings import WorkerSettings
+from tests.support.engines import VLLM_BLOCK_SIZE
+from tests.support.paths import REPO_ROOT
+
+LMCACHE_PYTHON = str(REPO_ROOT / ".venv-vllm-lmcache/bin/python")
+"""An interpreter that has LMCache in addition to the CPU build of vLLM."""
+_VLLM_ROUTER = str(REPO_ROOT / ".venv-vllm-router/bin/vllm-router")
+_READY_TIMEOUT_S = 900.0
+_NO_USAGE_REPORTS = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
+
+
+@contextmanager
+def log_file(name: str) -> Iterator[Sink]:
+    """Yield a sink that writes the servers' output to `reports/logs/<name>.log`."""
+    (REPORTS / "logs").mkdir(parents=True, exist_ok=True)
+    with (REPORTS / "logs" / f"{name}.log").open("w", buffering=1) as file:
+        yield lambda child, line: print(f"{child} | {line}", file=file)
+
+
+@asynccontextmanager
+async def segue_cluster(model: str, workers: int, settings: Mapping[str, str], sink: Sink) -> AsyncIterator[Cluster]:
+    """Run a cluster on the CPU as `segue up` does, with these worker settings and an empty store."""
+    engine = WorkerSettings(**settings).engine  # This also rejects unknown settings, which a worker would ignore.
+    with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
+        spec = ClusterSpec(Path(state), (model,), workers, device="cpu", engine=engine, worker_settings=settings)
+        async with run_cluster(spec, sink) as cluster:
+            yield cluster
+
+
+async def wait_for_checkpoints(worker: WorkerHandle) -> None:
+    """Wait until a worker is idle, so that its uploads take no CPU time from the next measurement."""
+    async for _ in poll("the worker has finished its checkpoints"):
+        status = await describe(worker.target)
+        if not status.assignments and not status.checkpoints_pending:
+            return
+
+
+def plain_vllm(
+    http: httpx.AsyncClient,
+    folder: Path,
+    model: str,
+    settings: WorkerSettings,
+    port: int,
+    arguments: Sequence[str] = (),
+) -> ChildSpec:
+    """Describe `vllm serve`, with the arguments and the environment that a worker gives its engine."""
+    environment = host_environment(settings, os.environ) | _NO_USAGE_REPORTS
+    environment |= {
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "NCCL_SOCKET_IFNAME": "lo",
+        "OPENBLAS_NUM_THREADS": "1",
+    }
+    if settings.device == "cpu":
+        # As under Segue, and as on a GPU, a single rank then shares the scheduler's process.
+        environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+    argv = (
+        *(settings.vllm_python, "-P", "-m", "vllm.entrypoints.cli.main", "serve", str(folder)),
+        *("--served-model-name", model, "--host", "127.0.0.1", "--port", str(port), "--enable-prompt-tokens-details"),
+        *vllm_arguments(settings),
+        *arguments,
+    )
+    return server_spec(f"vllm-{port}", argv, health_probe(http, port), environment)
+
+
+def vllm_router(http: httpx.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int) -> ChildSpec:
+    """Describe a cache-aware `vllm-router` with its default thresholds and retries."""
+    argv = (
+        *(_VLLM_ROUTER, "--policy", "cache_aware", "--host", "127.0.0.1", "--port", str(port)),
+        *("--prometheus-host", "127.0.0.1", "--prometheus-port", str(metrics_port)),
+        *("--worker-startup-check-interval", "1", "--worker-urls", *worker_urls),
+    )
+    return server_spec("vllm-router", argv, health_probe(http, port))
+
+
+def lmcache_server(port: int, size_gib: float) -> tuple[ChildSpec, tuple[str, ...]]:
+    """Describe an LMCache server that keeps KV cache in RAM, and return the arguments that connect vLLM to it."""
+    argv = (
+        *(LMCACHE_PYTHON, "-P", "-m", "lmcache.v1.multiprocess.server", "--host", "127.0.0.1", "--port", str(port)),
+        *("--l1-size-gb", str(size_gib), "--no-l1-use-lazy", "--eviction-policy", "LRU", "--max-workers", "2"),
+        *("--supported-transfer-mode", "engine_driven", "--shm-name", f"segue-bench-{port}"),
+        # With the default of 256, a restore would recompute up to 255 tokens, which takes seconds on a CPU.
+        *("--chunk-size", str(VLLM_BLOCK_SIZE), "--disable-observability", "--disable-metrics"),
+    )
+    connector = {
+        "kv_connector": "LMCacheMPConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {
+            "lmcache.mp.host": "tcp://127.0.0.1",
+            "lmcache.mp.port": port,
+            "lmcache.mp.save_decode_cache": True,
+        },
+    }
+
+    async def is_listening() -> bool:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.close()
+        return True
+
+    spec = server_spec("lmcache", argv, is_listening, _NO_USAGE_REPORTS | {"OMP_NUM_THREADS": "1"})
+    return spec, ("--kv-transfer-config", json.dumps(connector))
+
+
+def server_spec(name: str, argv: Sequence[str], probe: Probe, env: Mapping[str, str] | None = None) -> ChildSpec:
+    """Describe a server that may start slowly, and that stays down when it exits."""
+    return ChildSpec(
+        name, tuple(argv), env or {}, probe=probe, probe_interval_s=0.5, ready_timeout_s=_READY_TIMEOUT_S, restart=False
+    )
+
+
+def health_probe(http: httpx.AsyncClient, port: int) -> Probe:
+    async def is_ready() -> bool:
+        return (await http.get(f"http://127.0.0.1:{port}/health", timeout=5)).is_success
+
+    return is_ready

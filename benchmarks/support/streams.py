@@ -1,0 +1,122 @@
+"""Stream completions from any OpenAI-compatible server, and record when each token arrives."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import httpx
+
+TIMEOUT_S = 900.0
+
+
+@dataclass
+class Stream:
+    """One answer.
+
+    Attributes:
+        sent_s: When it was requested, by `time.perf_counter`.
+        arrivals_s: When each token arrived.
+        text: The text received.
+        usage: The server's token counts.
+        served: Segue's account of how it was served, or empty for another server.
+        error: Why the stream broke, or empty if it completed.
+    """
+
+    sent_s: float
+    arrivals_s: list[float] = field(default_factory=list)
+    text: str = ""
+    usage: Mapping[str, Any] = field(default_factory=dict)
+    served: Mapping[str, Any] = field(default_factory=dict)
+    error: str = ""
+
+    @property
+    def ttft_ms(self) -> float:
+        return (self.arrivals_s[0] - self.sent_s) * 1e3
+
+    @property
+    def cached_tokens(self) -> int:
+        return (self.usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+
+
+OnToken = Callable[[Stream], None]
+
+
+@dataclass(frozen=True)
+class Client:
+    """Requests greedy completions of a fixed length from the API at `base_url`, which ends in `/v1`."""
+
+    http: httpx.AsyncClient
+    base_url: str
+    model: str
+
+    async def complete(self, prompt: str | list[int], output_tokens: int, on_token: OnToken | None = None) -> Stream:
+        """Like `attempt`, but raise RuntimeError if the stream breaks."""
+        stream = await self.attempt(prompt, output_tokens, on_token)
+        if stream.error:
+            raise RuntimeError(f"a stream from {self.base_url} broke: {stream.error}")
+        return stream
+
+    async def attempt(self, prompt: str | list[int], output_tokens: int, on_token: OnToken | None = None) -> Stream:
+        """Send one request, without retries, and call `on_token` whenever tokens arrive."""
+        body = {
+            "model": self.model,
+            "prompt": prompt,
+            "max_tokens": output_tokens,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
+        if isinstance(prompt, str):
+            # An end token has no text, so a conversation that continues as text would no longer match its KV cache.
+            body["min_tokens"] = output_tokens
+        stream, url = Stream(time.perf_counter()), f"{self.base_url}/completions"
+        try:
+            async with self.http.stream("POST", url, json=body, timeout=TIMEOUT_S) as response:
+                if response.is_error:
+                    stream.error = f"HTTP {response.status_code}: {(await response.aread()).decode()}"
+                    return stream
+                async for line in response.aiter_lines():
+                    if line.startswith("data: {") and _record(stream, json.loads(line[6:])) and on_token:
+                        on_token(stream)
+        except httpx.TransportError as error:
+            stream.error = repr(error)
+        if not stream.error and stream.usage.get("completion_tokens") != output_tokens:
+            stream.error = f"it ended after {len(stream.arrivals_s)} of {output_tokens} tokens"
+        return stream
+
+
+def http_client() -> httpx.AsyncClient:
+    """Return a client that opens a connection for each request, because llama-server drops reused ones."""
+    return httpx.AsyncClient(timeout=TIMEOUT_S, limits=httpx.Limits(max_keepalive_connections=0))
+
+
+def decode_rate(batch: Sequence[Stream]) -> float:
+    """Return the tokens per second between the last stream's first token and the first stream's last."""
+    start, end = max(stream.arrivals_s[0] for stream in batch), min(stream.arrivals_s[-1] for stream in batch)
+    if end <= start:
+        raise RuntimeError("the streams never decoded together: raise --output-tokens")
+    # Counting gaps per stream keeps the steps at the window's edges from counting for only some of the streams.
+    windows = [[arrival for arrival in stream.arrivals_s if start <= arrival <= end] for stream in batch]
+    return sum((len(window) - 1) / (window[-1] - window[0]) for window in windows)
+
+
+def _record(stream: Stream, event: Mapping[str, Any]) -> bool:
+    """Add an event to the stream, and return whether it had tokens."""
+    if "error" in event:
+        stream.error = str(event["error"])
+        return False
+    stream.usage = event.get("usage") or stream.usage
+    stream.served = event.get("segue") or stream.served
+    tokens = 0
+    for choice in event["choices"]:
+        stream.text += choice["text"]
+        # llama-server returns no token ids, but sends one event for each token.
+        tokens += len(choice.get("token_ids") or ()) if "token_ids" in choice else bool(choice["text"])
+    stream.arrivals_s += [time.perf_counter()] * tokens
+    return tokens > 0
