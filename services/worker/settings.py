@@ -52,6 +52,9 @@ class WorkerSettings(ServiceSettings):
     dtype: Annotated[Literal["auto", "float32", "float16", "bfloat16"], MODEL] = Field(
         "auto", description="Data type of weights and KV cache; auto is float32 on a CPU and 16-bit on a recent GPU"
     )
+    quantization: Annotated[Literal["none", "float16"], MODEL] = Field(
+        "none", description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode"
+    )
     threads: Annotated[int, MODEL] = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
     max_context: Annotated[int, MODEL] = Field(
         0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
@@ -151,7 +154,7 @@ class WorkerSettings(ServiceSettings):
         None,
         ge=0,
         description="Maximum bytes of host memory for checkpoints being captured or uploaded; "
-        "unset: upload_concurrency + 3 chunks, and at least 256 MiB",
+        "unset: upload_concurrency + 4 chunks, and at least 256 MiB",
     )
     fetch_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
         None,
@@ -219,6 +222,12 @@ class WorkerSettings(ServiceSettings):
                 f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes; "
                 "set it higher than lanes"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_quantization(self) -> Self:
+        if self.engine == "vllm" and self.quantization != "none":
+            raise ValueError(f"quantization={self.quantization} is for the native engine; put vLLM's in vllm_args")
         return self
 
     @model_validator(mode="after")

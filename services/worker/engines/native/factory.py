@@ -70,7 +70,7 @@ def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
     device = resolve_device(settings.device)
     folder = resolve(settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family)
     with explain_cuda_errors(device):
-        return folder, load(folder, settings.device, settings.dtype)
+        return folder, load(folder, settings.device, settings.dtype, settings.quantization)
 
 
 def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:

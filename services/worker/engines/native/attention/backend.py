@@ -85,22 +85,21 @@ def paged_attention(
         outputs.append(attended.reshape(count, heads, dim))
     for prefill in group.prefills:
         attended = scaled_dot_product_attention(
-            query[:, :, prefill.start : prefill.end],
-            _repeat_kv_heads(keys.index_select(0, prefill.pages), heads),
-            _repeat_kv_heads(values.index_select(0, prefill.pages), heads),
+            query[0, :, prefill.start : prefill.end].unflatten(0, (kv_heads, -1)),
+            _broadcast_kv_heads(keys.index_select(0, prefill.pages), heads),
+            _broadcast_kv_heads(values.index_select(0, prefill.pages), heads),
             attn_mask=prefill.bias,
             scale=scaling,
         )
-        outputs.append(attended[0].transpose(0, 1))
+        outputs.append(attended.flatten(0, 1).transpose(0, 1))
     out = outputs[0] if len(outputs) == 1 else torch.cat(outputs)
     return out.unsqueeze(0), None
 
 
-def _repeat_kv_heads(pages: Tensor, heads: int) -> Tensor:
-    """Turn `[pages, page_size, kv_heads, head_dim]` into `[1, heads, tokens, head_dim]`."""
+def _broadcast_kv_heads(pages: Tensor, heads: int) -> Tensor:
+    """View `[pages, page_size, kv_heads, head_dim]` as `[kv_heads, heads // kv_heads, tokens, head_dim]`."""
     _, _, kv_heads, dim = pages.shape
-    rows = pages.view(-1, kv_heads, 1, dim).permute(1, 2, 0, 3)
-    return rows.expand(kv_heads, heads // kv_heads, rows.shape[2], dim).reshape(1, heads, rows.shape[2], dim)
+    return pages.view(-1, kv_heads, 1, dim).permute(1, 2, 0, 3).expand(-1, heads // kv_heads, -1, -1)
 
 
 def register() -> None:

@@ -21,14 +21,14 @@ from services.worker.engines.native.attention.backend import ATTENTION, RECIPE, 
 from services.worker.engines.native.model.descriptor import Descriptor, describe, token_ids
 from services.worker.engines.native.model.families import require_family
 from services.worker.engines.native.model.identity import ModelIdentity, identify
+from services.worker.engines.native.model.linear import check_quantization, pack_linear_layers
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 # Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
 _REVISION = 1
-# How logits are computed, which is also in the fingerprint. "linear" is x @ W.T. "wxt" is (W @ x.T).T, which on a CPU
-# is twice as fast for a decode batch and a large vocabulary.
+# The fingerprint's name for the output layer's matrix product, by device. Changing one would invalidate stored caches.
 _HEAD_PRODUCTS = {"cpu": "wxt", "cuda": "linear"}
 _VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
 DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
@@ -36,13 +36,13 @@ DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """A model on its device. `body` is the decoder stack, and `head` is the `[vocab, hidden]` output matrix."""
+    """A model on its device. `body` is the decoder stack, and `head` is the output layer."""
 
     identity: ModelIdentity
     device: torch.device
     dtype: torch.dtype
     body: nn.Module
-    head: Tensor
+    head: nn.Module
 
     @property
     def descriptor(self) -> Descriptor:
@@ -58,8 +58,7 @@ class LoadedModel:
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Turn `[rows, hidden]` states into float32 `[rows, vocab]` logits."""
-        weight_first = self.identity.variant.head_product == "wxt"
-        logits = (self.head @ hidden.T).T if weight_first else hidden @ self.head.T
+        logits: Tensor = self.head(hidden)
         cap = self.descriptor.final_softcap
         if cap is not None:
             logits = torch.tanh(logits / cap) * cap
@@ -110,7 +109,9 @@ def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) 
     return dtype
 
 
-def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[Descriptor, Variant]:
+def inspect(
+    folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none"
+) -> tuple[Descriptor, Variant]:
     """Return a model's architecture and the numeric variant that it would run as, without reading its weights."""
     from transformers import AutoConfig, GenerationConfig
 
@@ -141,21 +142,22 @@ def inspect(folder: Path, device: str = "auto", dtype: str = "auto") -> tuple[De
         )
     target = resolve_device(device)
     resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
-    return descriptor, Variant(target.type, resolved, "none", RECIPE, _HEAD_PRODUCTS[target.type], _REVISION)
+    check_quantization(quantization, target)
+    return descriptor, Variant(target.type, resolved, quantization, RECIPE, _HEAD_PRODUCTS[target.type], _REVISION)
 
 
-def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel:
+def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
     """Load a folder that holds config.json and safetensors weights.
 
     Raises:
-        ModelError: If the files are corrupt, or the architecture, device or dtype is not supported.
+        ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
     """
     from transformers import AutoModelForCausalLM
     from transformers.utils.logging import disable_progress_bar
 
     # A progress bar would appear in the logs as one endless line.
     disable_progress_bar()
-    descriptor, variant = inspect(folder, device, dtype)
+    descriptor, variant = inspect(folder, device, dtype, quantization)
     identity = identify(folder, descriptor, variant)
     register()
     target = resolve_device(device)
@@ -179,12 +181,13 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto") -> LoadedModel
     nn.Module.to(model, target)
     model.requires_grad_(requires_grad=False)
     model.train(mode=False)
+    pack_linear_layers(model, target, quantization)
     return LoadedModel(
         identity=identity,
         device=target,
         dtype=DTYPES[variant.dtype],
         body=_text_body(model),
-        head=model.lm_head.weight,
+        head=model.lm_head,
     )
 
 

@@ -1,0 +1,72 @@
+"""Packed linear layers give transformers' results, and float16 weights are a variant of their own."""
+
+from __future__ import annotations
+
+import platform
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from transformers import AutoModelForCausalLM
+
+from libs.models.errors import UnsupportedArchitectureError, UnsupportedDeviceError
+from services.worker.engines.native.model import linear
+from services.worker.engines.native.model.load import inspect, load
+from services.worker.settings import WorkerSettings
+from tests.services.worker.engines.native.harness import Harness, ModelPair
+from tests.services.worker.engines.native.toy_models import write_toy_model
+from tests.support.engines import DEVICE
+
+pytestmark = pytest.mark.skipif(
+    (DEVICE, platform.machine()) != ("cpu", "x86_64"), reason="unsupported here: packed weights need an x86-64 CPU"
+)
+
+
+@pytest.mark.parametrize(("quantization", "layer"), [("none", linear.Float32Linear), ("float16", linear.Float16Linear)])
+@pytest.mark.parametrize("name", ["gemma3", "qwen2-window", "qwen3", "qwen3-moe", "phi3-window"])
+def test_packed_layers_match_transformers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, quantization: str, layer: type
+) -> None:
+    """The models cover biases, tied embeddings, experts and fused projections."""
+    monkeypatch.setattr(linear, "_MIN_PACKED_WEIGHTS", 0)
+    # With weights that float16 holds exactly, both kinds of layer must meet the tolerance of float32.
+    reference = AutoModelForCausalLM.from_pretrained(write_toy_model(tmp_path, name)).eval()
+    for weight in reference.parameters():
+        weight.data = weight.data.half().float()
+    reference.save_pretrained(tmp_path / "rounded")
+    pair = ModelPair(load(tmp_path / "rounded", "cpu", quantization=quantization), reference)
+    layer_types = {type(module) for module in pair.model.body.modules()}
+    assert layer in layer_types and nn.Linear not in layer_types and isinstance(pair.model.head, layer)
+
+    prompt = pair.prompt(150, seed=1)
+    with Harness(pair, pages=16) as harness:
+        assert pair.max_logit_gap(prompt, harness.run(harness.job("a", prompt, 16))) < 1e-4
+
+
+def test_float16_weights_do_not_share_kv_cache_with_float32_weights(folders: dict[str, Path]) -> None:
+    plain, packed = (load(folders["tiny"], "cpu", quantization=name).identity for name in ("none", "float16"))
+    assert packed.variant.text == "cpu.float32.float16.paged-sdpa.wxt.1"
+    assert packed.fingerprint != plain.fingerprint
+
+
+def test_a_weight_beyond_the_range_of_float16_is_refused() -> None:
+    layer = nn.Linear(4, 4).requires_grad_(False)
+    layer.weight[1, 2] = -70_000
+    with pytest.raises(UnsupportedArchitectureError, match="70000"):
+        linear.Float16Linear(layer)
+
+
+def test_other_processors_keep_plain_layers(folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(linear, "_MIN_PACKED_WEIGHTS", 0)
+    monkeypatch.setattr(platform, "machine", lambda: "aarch64")
+    assert type(load(folders["tiny"], "cpu").head) is nn.Linear
+    with pytest.raises(UnsupportedDeviceError, match="aarch64"):
+        inspect(folders["tiny"], "cpu", quantization="float16")
+    with pytest.raises(UnsupportedDeviceError, match="--dtype"):
+        linear.check_quantization("float16", torch.device("cuda"))
+
+
+def test_the_vllm_engine_refuses_the_setting() -> None:
+    with pytest.raises(ValueError, match="vllm_args"):
+        WorkerSettings(engine="vllm", quantization="float16")
