@@ -19,6 +19,8 @@ _LARGE_STEP_WEIGHT = 0.5
 _FULL_WEIGHT_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
 _SMALLEST_BUCKET = 256
 _MIN_PREFILL_FRACTION = 0.1
+_MAX_DECODE_STALL_MS = 250.0
+_MIN_STEP_PREFILL_TOKENS = 64  # Matrix products with fewer rows waste much of the device's throughput.
 _WARMUP_STABLE_RUNS = 6
 _WARMUP_IMPROVEMENT = 0.95
 _WARMUP_LONG_PROMPT = 300
@@ -130,6 +132,15 @@ class StepCosts:
             total_ms += (stop - position) * estimates[bucket].ms
             position = stop
         return total_ms
+
+    def prefill_budget(self, position: int) -> int:
+        """Return how many prompt tokens from `position` can join a decode step without stalling its streams.
+
+        A GPU computes `step_tokens` in that time, but a CPU would need seconds.
+        """
+        full_step_ms = self.prefill_ms(position, position + self.step_tokens)
+        tokens = int(self.step_tokens * _MAX_DECODE_STALL_MS / max(full_step_ms, _MAX_DECODE_STALL_MS))
+        return max(tokens, _MIN_STEP_PREFILL_TOKENS)
 
     def backlog_ms(self, backlog: Backlog) -> float:
         """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them."""

@@ -5,6 +5,7 @@ A *lane* is a slot in the batch, which a job keeps until it ends. Each step foll
 1. Waiting jobs take the free lanes: resumed streams first, and otherwise in order of arrival.
 2. Every decoding job gets one token.
 3. Prefilling jobs use the rest of the token budget in order of admission, so a long prompt spans several steps.
+   While other jobs decode, the engine may lower that budget to keep their tokens flowing.
 
 The budget exceeds the number of lanes, so decode is never skipped and the oldest prompt always advances. This follows
 Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et al., OSDI 2024).
@@ -56,8 +57,17 @@ class Batch:
     prefills: tuple[tuple[int, int], ...]
 
 
-def schedule(lanes: Sequence[LaneView], waiting: Sequence[int], limits: BatchLimits) -> Batch:
-    """Plan the next step. `waiting` has the prefill length of each queued job, oldest first."""
+def schedule(
+    lanes: Sequence[LaneView], waiting: Sequence[int], limits: BatchLimits, prefill_beside_decode: int | None = None
+) -> Batch:
+    """Plan the next step.
+
+    Args:
+        lanes: The occupied lanes.
+        waiting: The prefill length of each queued job, oldest first.
+        limits: The size of a step.
+        prefill_beside_decode: A further, positive limit on prompt tokens, which applies if the step also decodes.
+    """
     occupied = {view.lane for view in lanes}
     free = [lane for lane in range(limits.lanes) if lane not in occupied]
     refills = tuple(free[: len(waiting)])
@@ -65,6 +75,8 @@ def schedule(lanes: Sequence[LaneView], waiting: Sequence[int], limits: BatchLim
     views = [*lanes, *(LaneView(lane, waiting[i], newest + 1 + i) for i, lane in enumerate(refills))]
     decodes = tuple(sorted(view.lane for view in views if view.pending == 1))
     budget = limits.tokens - len(decodes)
+    if decodes and prefill_beside_decode is not None:
+        budget = min(budget, prefill_beside_decode)
     prefills: list[tuple[int, int]] = []
     for view in sorted((view for view in views if view.pending > 1), key=lambda view: view.admission_order):
         if budget == 0:

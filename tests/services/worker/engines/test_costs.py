@@ -131,3 +131,10 @@ def test_cheap_short_prompts_do_not_discount_the_first_step_of_a_long_one(costs:
     for tokens, end, ms in ((200, 200, 4.0), (512, 512, 32.0), (512, 1_024, 64.0)) * 20:
         costs.record(ms, prefill_tokens=tokens, context=end)
     assert [costs.prefill_ms(0, length) for length in (200, 512, 1_024)] == pytest.approx([4.0, 32.0, 96.0])
+
+
+@pytest.mark.parametrize(("ms_per_token", "tokens"), [(None, STEP_TOKENS), (0.05, STEP_TOKENS), (2, 125), (50, 64)])
+def test_prefill_beside_decode_is_limited_by_time(costs: StepCosts, ms_per_token: float | None, tokens: int) -> None:
+    if ms_per_token:
+        costs.record(ms_per_token * STEP_TOKENS, prefill_tokens=STEP_TOKENS, context=STEP_TOKENS)
+    assert costs.prefill_budget(0) == tokens

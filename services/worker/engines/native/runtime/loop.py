@@ -259,7 +259,10 @@ class DeviceLoop:
     def _next_batch(self) -> Batch:
         if masks := [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]:
             wait(masks, MASK_WAIT_S)
-        return schedule([lane.view() for lane in self._lanes.values() if lane.ready], (), self._limits)
+        ready = [lane for lane in self._lanes.values() if lane.ready]
+        prefill_positions = [lane.computed for lane in ready if lane.pending > 1]
+        budget = self._costs.prefill_budget(max(prefill_positions)) if prefill_positions else None
+        return schedule([lane.view() for lane in ready], (), self._limits, budget)
 
     def _fill_lanes(self) -> list[JobEnded]:
         """Move waiting jobs into free lanes, and return the events of those that failed to start."""

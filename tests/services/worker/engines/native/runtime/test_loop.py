@@ -26,7 +26,7 @@ from services.worker.engines.costs import StepCosts
 from services.worker.engines.native.factory import build_native_engine
 from services.worker.engines.native.runtime.errors import JobRejectedError
 from services.worker.settings import WorkerSettings
-from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, Harness, ModelPair
+from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, FixedPages, Harness, ModelPair
 
 
 def cancel_on(harness: Harness, key: str, kind: type[EngineEvent]) -> None:
@@ -359,3 +359,18 @@ def test_a_resumed_stream_gets_a_lane_before_new_requests(tiny: ModelPair) -> No
     with harness:
         harness.finish("first", "second", "resumed")
     assert list(dict.fromkeys(batch[0].assignment for batch in harness.batches)) == ["resumed", "first", "second"]
+
+
+@pytest.mark.parametrize(("decoding", "ends"), [(False, [300]), (True, [100, 200, 300])])
+def test_a_slow_prefill_is_split_only_while_another_job_decodes(
+    tiny: ModelPair, monkeypatch: pytest.MonkeyPatch, decoding: bool, ends: list[int]
+) -> None:
+    monkeypatch.setattr(StepCosts, "prefill_ms", lambda _, start, end: 2.5 * (end - start))
+    harness = Harness(tiny, token_budget=512)
+    pages = FixedPages(harness.tables(301))
+    if decoding:  # A prompt of one token decodes from the first step on.
+        harness.loop.submit(harness.job("stream", tiny.prompt(1, seed=1), 20))
+    harness.loop.submit(harness.job("long", tiny.prompt(300, seed=2), 1, pages=pages))
+    with harness:
+        harness.finish("long")
+    assert pages.ends == ends
