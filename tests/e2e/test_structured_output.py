@@ -97,8 +97,15 @@ async def test_hostile_schemas_are_refused_while_another_stream_continues(deploy
         as_call({"$ref": "http://127.0.0.1:9/schema.json"}),
         {"structured_outputs": {"regex": "a?" * 30_000}},
     ]
+    answers: list[Answer] = []
+    attack_ended = asyncio.Event()
+
+    async def keep_streaming() -> None:
+        while not attack_ended.is_set():
+            answers.append(await stream(deployment, as_answer(SCHEMA), inside_json))
+
     async with asyncio.TaskGroup() as tasks:
-        streaming = tasks.create_task(stream(deployment, as_answer(SCHEMA), inside_json))
+        tasks.create_task(keep_streaming())
         await inside_json.wait()
         for response in await asyncio.gather(*(deployment.http.post(url, json=chat_body(a)) for a in attacks)):
             assert (response.status_code, response.json()["error"]["code"]) == (400, "invalid_schema")
@@ -107,5 +114,6 @@ async def test_hostile_schemas_are_refused_while_another_stream_continues(deploy
             url, json=chat_body({"structured_outputs": {"regex": "[xy]{70}a{999999999}"}})
         )
         assert late.status_code == 400 and "too complex to evaluate" in late.text
-    assert streaming.result().served["attempts"] == 1
-    assert streaming.result() == await stream(deployment, as_answer(SCHEMA))
+        attack_ended.set()
+    undisturbed = await stream(deployment, as_answer(SCHEMA))
+    assert all(answer == undisturbed and answer.served["attempts"] == 1 for answer in answers)
