@@ -229,8 +229,20 @@ def check_settings(rendering: Rendering) -> Problems:
                 yield from _check_service_settings(pod, container, variables)
 
 
-def environment(rendering: Rendering, container: Object) -> tuple[dict[str, str], list[str]]:
-    """Build the environment as the kubelet would, with placeholders for secrets. Also return unresolved references."""
+def environment(
+    rendering: Rendering,
+    container: Object,
+    secrets: Mapping[str, Mapping[str, bytes]] | None = None,
+    fields: Mapping[str, str] = _FIELD_PLACEHOLDERS,
+) -> tuple[dict[str, str], list[str]]:
+    """Build a container's environment as the kubelet would. Also return a message for each unresolved reference.
+
+    Args:
+        rendering: Supplies the ConfigMaps.
+        container: The container's manifest.
+        secrets: The data of the Secrets, by name. Without it, every secret value is a placeholder.
+        fields: The pod's fields, by paths such as `status.podIP`.
+    """
     variables: dict[str, str] = {}
     unresolved: list[str] = []
     for source in container.get("envFrom", []):
@@ -239,9 +251,11 @@ def environment(rendering: Rendering, container: Object) -> tuple[dict[str, str]
     for variable in container.get("env", []):
         origin = variable.get("valueFrom", {})
         if "fieldRef" in origin:
-            value = _FIELD_PLACEHOLDERS.get(origin["fieldRef"]["fieldPath"], "")
-        elif "secretKeyRef" in origin:
-            value = _SECRET_PLACEHOLDER
+            value = fields.get(origin["fieldRef"]["fieldPath"], "")
+        elif source := origin.get("secretKeyRef"):
+            if secrets is not None and source.get("optional") and source["name"] not in secrets:
+                continue
+            value = _SECRET_PLACEHOLDER if secrets is None else secrets[source["name"]][source["key"]].decode()
         elif "configMapKeyRef" in origin:
             config_map = rendering.find("ConfigMap", origin["configMapKeyRef"]["name"]) or {}
             value = config_map.get("data", {}).get(origin["configMapKeyRef"]["key"], "")

@@ -1,4 +1,4 @@
-"""Static checks of the Dockerfiles. Building the images would need a container engine."""
+"""Static checks of the Dockerfiles. tests/images builds and runs the images."""
 
 from __future__ import annotations
 

@@ -33,6 +33,7 @@ from services.catalog.facts.decisions import DECISIONS_PREFIX
 from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
 from services.catalog.responses import RESPONSES_PREFIX
 from services.catalog.settings import CatalogSettings
+from tests.k8s.volumes import volume_files
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, object_keys
 from tests.services.catalog.support.server import job_result, running_catalog
@@ -57,13 +58,7 @@ class Stores:
         pod, container = self.containers[name]
         volumes = {volume["name"]: volume for volume in pod.spec["volumes"]}
         for mount in container["volumeMounts"]:
-            volume, files = volumes.get(mount["name"], {}), {}
-            if source := volume.get("secret"):
-                data = self.secrets[source["secretName"]]
-                files = {item["path"]: data[item["key"]] for item in source.get("items", [])} or data
-            elif source := volume.get("configMap"):
-                data = self.rendering.find("ConfigMap", source["name"])["data"]
-                files = {key: text.encode() for key, text in data.items()}
+            files = volume_files(self.rendering, self.secrets, volumes.get(mount["name"], {}))
             target = Path(self.localize(name, mount["mountPath"]))
             target.mkdir(parents=True)
             for path, content in files.items():
@@ -75,11 +70,7 @@ class Stores:
         return re.sub(r"(^|=)/", rf"\g<1>{self.folder / name}/", text)
 
     def variables(self, name: str) -> dict[str, str]:
-        container = self.containers[name][1]
-        values = environment(self.rendering, container)[0]
-        for entry in container.get("env", []):
-            if (source := entry.get("valueFrom", {}).get("secretKeyRef")) and source["name"] in self.secrets:
-                values[entry["name"]] = self.secrets[source["name"]][source["key"]].decode()
+        values = environment(self.rendering, self.containers[name][1], self.secrets)[0]
         return {key: self.localize(name, value) for key, value in values.items()}
 
     def spec(self, name: str, program: Path) -> ChildSpec:

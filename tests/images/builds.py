@@ -1,0 +1,78 @@
+"""Build the images through `make images`, on stand-ins for their base images and in a private image store."""
+
+from __future__ import annotations
+
+import ast
+import shlex
+import ssl
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from cli.embedded.binaries import Program, find
+from cli.embedded.state import user_cache
+from k8s.check import ROOT
+
+STORE = user_cache() / "images"
+"""Keeps the stand-ins and the layers between runs."""
+CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
+TRUST_HOST_CAS = f"--volume={ssl.get_default_verify_paths().cafile or CA_BUNDLE}:{CA_BUNDLE}:ro"
+
+_STORE_OPTIONS = (f"--root={STORE}/storage", f"--runroot={STORE}/run", "--storage-driver=overlay")
+_CRUN = Path(__file__).with_name("crun")
+BUILDAH = ("buildah", *_STORE_OPTIONS)
+PODMAN = ("podman", *_STORE_OPTIONS, f"--tmpdir={STORE}/podman", f"--runtime={_CRUN}", "--events-backend=none")
+
+_BUILD_OPTIONS = ("--isolation=chroot", "--layers", "--pull-never")
+_DEBIAN = "docker.io/library/debian:bookworm-slim"
+_STAND_INS = {"python": "docker.io/library/python:3.11-slim", "micromamba": "docker.io/mambaorg/micromamba:2.0.5"}
+
+
+def run(*command: str | Path) -> str:
+    """Return a command's standard output. A failure raises AssertionError with all its output."""
+    result = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
+    assert result.returncode == 0, f"{shlex.join(map(str, command))} failed:\n{result.stdout}{result.stderr}"
+    return result.stdout.strip()
+
+
+def build_images() -> None:
+    """Build the default images. Their progress goes to standard output."""
+    STORE.mkdir(parents=True, exist_ok=True)
+    if _DEBIAN not in run(*BUILDAH, "images", "--format={{.Name}}:{{.Tag}}").split():
+        _bootstrap_debian()
+    context = find(Program("micromamba", "micromamba")).resolve().parent
+    dockerfile = Path(__file__).with_name("stand_ins.Dockerfile")
+    for stage, name in _STAND_INS.items():
+        run(*BUILDAH, "build", *_BUILD_OPTIONS, f"--file={dockerfile}", f"--target={stage}", f"--tag={name}", context)
+    options = shlex.join((*_BUILD_OPTIONS, TRUST_HOST_CAS, *_pip_volumes()))
+    subprocess.run(["make", "images", f"BUILDER={shlex.join(BUILDAH)}", f"ARGS={options}"], cwd=ROOT, check=True)
+
+
+def _bootstrap_debian() -> None:
+    with tempfile.TemporaryDirectory(dir=STORE) as folder:
+        root = Path(folder, "root")
+        run("debootstrap", "--variant=minbase", "--include=ca-certificates", "bookworm", root)
+        container = run(*BUILDAH, "from", "scratch")
+        run(*BUILDAH, "add", container, root, "/")
+    run(*BUILDAH, "config", "--env=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
+    run(*BUILDAH, "commit", "--rm", container, _DEBIAN)
+
+
+def _pip_volumes() -> list[str]:
+    """Return the options that give a build this host's pip settings, and the local files that they name."""
+    listed = (line.partition("=") for line in run(sys.executable, "-m", "pip", "config", "list").splitlines())
+    # pip lists the environment's settings first, but they take precedence.
+    settings = {key.rpartition(".")[2]: ast.literal_eval(value) for key, _, value in reversed(list(listed))}
+    config = STORE / "pip.conf"
+    config.write_text("[global]\n" + "".join(f"{key} = {' '.join(value.split())}\n" for key, value in settings.items()))
+    paths = set()
+    for key, value in settings.items():
+        for path in (Path(word.removeprefix("file://")) for word in value.split()):
+            if path.is_absolute() and path.exists():
+                # The pages of a local index link to files beside it.
+                paths.add(path.parent if key.endswith("index-url") else path)
+    return [
+        f"--volume={config}:/etc/pip.conf:ro",
+        *(f"--volume={path}:{path}:ro" for path in sorted(paths - {Path(CA_BUNDLE)})),
+    ]
