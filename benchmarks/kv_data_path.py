@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import io
 import json
+import math
 import os
 import re
 import shutil
@@ -37,6 +38,7 @@ from benchmarks.support.modelless_engine import ModellessEngine
 from benchmarks.support.report import spread, write_report
 from cli.embedded.etcd import EtcdServer
 from cli.embedded.minio import MinioServer
+from libs.chunks.tiers.object_store import MAX_RANGES
 from libs.chunks.tiers.ssd_files import drop_page_cache
 from libs.continuation.chain import CHUNK_TOKENS
 from libs.continuation.keys import ObjectKey, parse_key
@@ -56,8 +58,7 @@ LAYOUT = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for inde
 CHUNK_BYTES = CHUNK_TOKENS * LAYOUT.bytes_per_token
 LMCACHE = REPO_ROOT / ".venv-lmcache/bin/lmcache"
 MIB = 1 << 20
-# The bare client makes the same requests as the object store tier, with as many in flight.
-RANGE_BYTES, RANGES_PER_OBJECT, PART_BYTES = 4 * MIB, 5, 16 * MIB
+PART_BYTES = 16 * MIB
 # The budgets cover chunks, but not thread stacks, sockets and Python objects.
 UNBUDGETED_BYTES = CHUNK_BYTES // 2
 
@@ -123,7 +124,7 @@ class Rig:
         self.bodies = [np.random.default_rng(index).bytes(CHUNK_BYTES) for index in self.chunks]
         self.copies = np.ones((chunks, CHUNK_BYTES), np.uint8)
         self.bucket = minio.bucket
-        http = urllib3.PoolManager(maxsize=RANGES_PER_OBJECT * self.settings.fetch_concurrency)
+        http = urllib3.PoolManager(maxsize=MAX_RANGES * self.settings.fetch_concurrency)
         self.client = Minio(
             minio.endpoint, minio.access_key, minio.secret_key, secure=False, region="us-east-1", http_client=http
         )
@@ -174,7 +175,7 @@ class Rig:
     async def measure_s3_reads(self, turn: Turn) -> None:
         def get(request: tuple[int, int]) -> None:
             index, offset = request
-            with self.client.get_object(self.bucket, f"bare/{index}", offset, RANGE_BYTES) as response:
+            with self.client.get_object(self.bucket, f"bare/{index}", offset, range_bytes) as response:
                 response.read()
 
         def tier_get(key: ObjectKey) -> None:
@@ -183,8 +184,10 @@ class Rig:
         worker, threads = self.workers[Tier.OBJECT], self.settings.fetch_concurrency
         sizes = {parse_key(item.key): item.size for entry in await worker.lookup(turn) for item in entry.chunk.receipts}
         await self.restore("s3_to_pages", Tier.OBJECT, turn)
-        ranges = product(self.chunks, range(0, CHUNK_BYTES, RANGE_BYTES))
-        await self.samples.run("bare_get", RANGES_PER_OBJECT * threads, get, ranges)
+        # The bare client makes the same requests, with as many in flight, and discards the bytes.
+        range_bytes = math.ceil(CHUNK_BYTES / MAX_RANGES)
+        ranges = product(self.chunks, range(0, CHUNK_BYTES, range_bytes))
+        await self.samples.run("bare_get", MAX_RANGES * threads, get, ranges)
         await self.samples.run("s3_tier_get", threads, tier_get, sizes)
 
     async def measure_ram(self, turn: Turn) -> None:

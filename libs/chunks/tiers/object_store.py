@@ -47,6 +47,9 @@ from libs.s3.settings import S3Config
 
 T = TypeVar("T")
 
+MAX_RANGES = 5
+"""Maximum ranges per read. Every request has a fixed cost, so a larger object gets larger ranges."""
+
 _INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=100_000)
 _BACKOFF = Backoff(initial_s=0.1, max_s=2.0, jitter=1.0)
 _READ_BLOCK_BYTES = 1 << 20
@@ -120,7 +123,7 @@ class ObjectStoreTier:
         config: The bucket and its credentials.
         connections: Concurrent range reads, besides the one that each caller runs itself.
         part_threads: The same for the parts of uploads.
-        range_bytes: Approximate size of each range of a parallel read.
+        range_bytes: Approximate size of each range of a parallel read, up to `MAX_RANGES` of them.
         part_bytes: Larger objects are written in parts of this size. S3 requires at least 5 MiB.
         max_attempts: Maximum attempts per request.
         stall_timeout_s: Maximum time that a read may receive no bytes.
@@ -217,7 +220,7 @@ class ObjectStoreTier:
         self._check_open()
         buffer = np.empty(size, np.uint8).data
         # Equal ranges avoid spending a request on a small remainder.
-        num_ranges = max(1, round(size / self._range_bytes))
+        num_ranges = min(max(1, round(size / self._range_bytes)), MAX_RANGES)
         bounds = [size * index // num_ranges for index in range(num_ranges + 1)]
 
         def read_with_retries(start: int, end: int) -> None:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from libs.chunks.errors import (
     UnreachableError,
 )
 from libs.chunks.tiers.base import Transfer
-from libs.chunks.tiers.object_store import ObjectStoreTier
+from libs.chunks.tiers.object_store import MAX_RANGES, ObjectStoreTier
 from libs.chunks.verification import open_verified
 from libs.continuation.keys import ObjectKey
 from libs.continuation.layout import LayerGroup
@@ -66,6 +67,15 @@ def test_parallel_ranges_form_the_object(proxied: ObjectStoreTier, large) -> Non
     opened = open_verified(proxied, expected, timeout_s=TIMEOUT_S)
     assert bytes(opened.view.data) == encoded.to_bytes()
     opened.release()
+
+
+def test_a_larger_object_gets_larger_ranges(bucket: S3Config, large) -> None:
+    with (
+        closing(ObjectStoreTier(bucket, range_bytes=64 << 10, stall_timeout_s=NEVER_S)) as store,
+        patch.object(S3Client, "download", autospec=True, side_effect=S3Client.download) as download,
+    ):
+        open_verified(store, large[1], timeout_s=TIMEOUT_S).release()
+    assert len({call.args for call in download.call_args_list}) == MAX_RANGES
 
 
 def test_connections_reset_on_accept(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
