@@ -7,6 +7,7 @@ versions can share a tunnel during a rollout.
 from __future__ import annotations
 
 from collections import Counter
+from typing import Any, cast
 
 from google.protobuf.message import DecodeError, Message
 
@@ -39,14 +40,19 @@ _DELIVERY_TYPES = {name: kind for kind, name in _DELIVERY_FIELDS.items()}
 
 def delivery_to_proto(delivery: Delivery) -> router_pb2.Delivery:
     """Wrap a delivery in its envelope. Raises `EncodingError` if it cannot be encoded."""
+    message = router_pb2.Delivery()
+    _fill_delivery(message, delivery)
+    return message
+
+
+def _fill_delivery(message: router_pb2.Delivery, delivery: Delivery) -> None:
     name = _DELIVERY_FIELDS.get(type(delivery))
     if name is None:
         raise LocalOnlyError("Delivery", delivery)
     if type(delivery.request_id) is not str:
         raise LocalOnlyError(f"{type(delivery).__name__}.request_id", delivery.request_id)
-    message = router_pb2.Delivery(request_id=delivery.request_id)
+    message.request_id = delivery.request_id
     fill_proto(getattr(message, name), delivery)
-    return message
 
 
 def delivery_from_proto(message: router_pb2.Delivery) -> Delivery:
@@ -90,7 +96,7 @@ class TunnelCodec:
         if name is None:
             self.counts["unknown-type"] += 1
             return protocol.UnknownMessage(bytes(data))
-        body = getattr(message, name)
+        body: Any = from_proto(_TUNNEL_TYPES[name], getattr(message, name))
         if hasattr(body, "assignment") and not (body.assignment.request_id and body.assignment.attempt):
             raise WireError("no-assignment", name)
         if name == "offer":
@@ -102,8 +108,7 @@ class TunnelCodec:
                 raise WireError("output-start", str(body.request.output_start))
         if name == "heartbeat" and not body.worker:
             raise WireError("no-worker", name)
-        value: TunnelValue = from_proto(_TUNNEL_TYPES[name], body)
-        return value
+        return cast(TunnelValue, body)
 
 
 class AttachCodec:
@@ -123,7 +128,7 @@ class AttachCodec:
             case protocol.CancelRequest():
                 fill_proto(message.cancel, value)
             case _:
-                message.delivery.CopyFrom(delivery_to_proto(value))
+                _fill_delivery(message.delivery, value)
         return message.SerializeToString(deterministic=True)
 
     def decode(self, data: bytes) -> AttachValue:

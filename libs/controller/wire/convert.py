@@ -10,7 +10,7 @@ Decoding tolerates enum numbers from newer versions.
 from __future__ import annotations
 
 import typing
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from enum import IntEnum
 from functools import lru_cache
 from typing import Any, Literal, TypeVar
@@ -90,20 +90,22 @@ def fill_proto(message: Message, value: object) -> None:
     _fill(message, value, type(value), type(value).__name__)
 
 
-def from_proto(kind: type[T], message: Message, **values: Any) -> T:
-    """Build the dataclass `kind` from `message`. `values` supplies the fields that are stored in an envelope."""
-    for name, layout, item_type in _FIELDS[kind]:
-        value = getattr(message, name)
+def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
+    """Build the dataclass `kind` from `message`. `envelope` supplies the fields that are stored outside of it."""
+    # Most fields of most messages are unset, and reading an unset repeated or message field is slow.
+    values = _UNSET[kind] | envelope
+    for descriptor, value in message.ListFields():
+        name, layout, item_type = _FIELDS_BY_DESCRIPTOR[descriptor]
         if layout == "scalar":
             values[name] = value
-        elif layout == "enum":
-            values[name] = _enum_member(item_type, value)
         elif layout == "message":
             values[name] = from_proto(item_type, value)
-        elif layout == "messages":
-            values[name] = tuple([from_proto(item_type, item) for item in value])
         elif layout == "scalars":
-            values[name] = tuple(value)
+            values[name] = tuple(value[:])  # Slicing is faster than iterating.
+        elif layout == "enum":
+            values[name] = _enum_member(item_type, value)
+        elif layout == "messages":
+            values[name] = tuple([from_proto(item_type, item) for item in value[:]])
         else:
             values[name] = tuple(sorted(value.items()))
     return kind(**values)
@@ -121,8 +123,12 @@ def _fill(message: Message, source: object, kind: type, path: str) -> None:
     if type(source) is not kind:
         raise LocalOnlyError(path, source)
     message.SetInParent()  # Selects the oneof case even if the message has no fields.
-    for name, layout, item_type in _FIELDS[kind]:
+    unset = _UNSET[kind]
+    for name, (layout, item_type) in _FIELDS[kind].items():
         value = getattr(source, name)
+        # Equality would let a zero of the wrong type pass. An unset `StatusCode` reads as INTERNAL, which is not zero.
+        if value is unset[name] and layout != "enum":
+            continue
         try:
             if layout in ("scalar", "enum"):
                 if type(value) not in _ACCEPTED_TYPES.get(item_type, (item_type,)):
@@ -158,14 +164,14 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
         target.update(items)
 
 
-def _describe_fields(kind: type) -> list[tuple[str, _Layout, Any]]:
-    """Return the name, layout and item type of each field, after checking that the proto has the same fields."""
+def _describe_fields(kind: type) -> dict[str, tuple[_Layout, Any]]:
+    """Return the layout and item type of each field, after checking that the proto has the same fields."""
     hints = typing.get_type_hints(kind)
     if kind in typing.get_args(protocol.Delivery):
         del hints["request_id"]  # Stored in the `Delivery` envelope.
     if mismatched := set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name):
         raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
-    return [(name, *_layout(hint)) for name, hint in hints.items()]
+    return {name: _layout(hint) for name, hint in hints.items()}
 
 
 def _layout(hint: Any) -> tuple[_Layout, Any]:
@@ -179,5 +185,26 @@ def _layout(hint: Any) -> tuple[_Layout, Any]:
     return ("enum" if issubclass(hint, IntEnum) else "scalar"), hint
 
 
+def _unset_values(kind: type) -> dict[str, Any]:
+    """Return the value that each field has if the message does not set it."""
+    defaults = {field.name: field.default for field in fields(kind)}
+    values: dict[str, Any] = {}
+    for name, (layout, item_type) in _FIELDS[kind].items():
+        if layout == "message":
+            empty = item_type(**_unset_values(item_type))
+            values[name] = defaults[name] if defaults[name] == empty else empty  # `_fill` compares by identity.
+        elif layout == "enum":
+            values[name] = _enum_member(item_type, 0)
+        else:
+            values[name] = item_type() if layout == "scalar" else ()
+    return values
+
+
 _ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
 _FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}
+_UNSET = {kind: _unset_values(kind) for kind in PROTOS}
+_FIELDS_BY_DESCRIPTOR = {
+    descriptor: (descriptor.name, *_FIELDS[kind][descriptor.name])
+    for kind, proto in PROTOS.items()
+    for descriptor in proto.DESCRIPTOR.fields
+}

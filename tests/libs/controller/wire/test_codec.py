@@ -197,6 +197,12 @@ def test_integers_are_accepted_in_float_fields() -> None:
     assert isinstance(decoded, Heartbeat) and type(decoded.tiers[0].latency_ms) is float and decoded == heartbeat
 
 
+@pytest.mark.parametrize("code", protocol.StatusCode)
+def test_status_codes_keep_their_numbers(code: protocol.StatusCode) -> None:
+    """A round trip would not notice a missing INTERNAL, because an unset code also decodes to it."""
+    assert to_proto(protocol.ErrorDelivery("request", code, "")) == router_pb2.ErrorDelivery(code=code)
+
+
 def test_unknown_messages_are_preserved_and_counted() -> None:
     future = b"\xfa\x07\x05hello"  # field 127, bytes
     for codec in (TunnelCodec(), AttachCodec()):
