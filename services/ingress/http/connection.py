@@ -8,6 +8,9 @@ from typing import Any
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+FLOW_CONTROL = "flow_control"
+"""The key of the connection's `FlowControl` in the `state` of each request's ASGI scope."""
+
 _MAX_HEADERS = 128
 _MAX_HEAD_BYTES = 32 << 10
 _MAX_BODY_CHUNKS = 1 << 14
@@ -56,6 +59,7 @@ class BoundedProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        self.app_state = {FLOW_CONTROL: self.flow}
         self._start_idle_timer()
         if len(self.connections) > self._max_connections:
             evictable = (other for other in self.connections if isinstance(other, BoundedProtocol) and other._evictable)

@@ -78,7 +78,7 @@ class Exchange:
     def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
         self.request_id = new_request_id()
         self.request = request
-        self.response = ResponseWriter(send, self.request_id, context.settings.client_stall_timeout_s)
+        self.response = ResponseWriter(request.scope, send, self.request_id, context.settings.client_stall_timeout_s)
         self.memory = Reservation(context.memory)
         self.errors = errors
         self.resources = ExitStack()

@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Mapping
 
 from pydantic_core import to_json
-from starlette.types import Message, Send
+from starlette.types import Message, Scope, Send
+from uvicorn.protocols.http.flow_control import FlowControl
 
 from services.ingress.errors import ClientDisconnectedError
+from services.ingress.http.connection import FLOW_CONTROL
 
 _SLICE_BYTES = 16 << 10
 _EVENT_STREAM_HEADERS = {
@@ -29,8 +31,9 @@ class ResponseWriter:
             still have its own status.
     """
 
-    def __init__(self, send: Send, request_id: str, stall_timeout_s: float) -> None:
+    def __init__(self, scope: Scope, send: Send, request_id: str, stall_timeout_s: float) -> None:
         self._asgi_send = send
+        self._flow: FlowControl = scope["state"][FLOW_CONTROL]
         self.headers = {"x-request-id": request_id}
         self._stall_timeout_s = stall_timeout_s
         self.streaming = False
@@ -69,7 +72,10 @@ class ResponseWriter:
 
     async def _send(self, message: Message) -> None:
         try:
-            async with asyncio.timeout(self._stall_timeout_s):
+            if self._flow.write_paused:
+                async with asyncio.timeout(self._stall_timeout_s):
+                    await self._asgi_send(message)
+            else:  # This cannot block, and a timer would cost half as much as the write.
                 await self._asgi_send(message)
         except (TimeoutError, OSError):
             raise ClientDisconnectedError from None

@@ -55,7 +55,7 @@ class ChoiceOutput:
         for position, token in enumerate(tokens):
             if self.text.stopped or self.parser.stopped or self._request.max_tokens == 0:
                 break
-            decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1])
+            decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1]) if logprobs else []
             self.logprobs += decoded
             events += [Tokens([token], decoded), *self._record(self.parser.feed(self.text.feed([token])))]
             if self.parser.after_block and not self._request.stop:  # Stop strings make the text lag behind the ids.

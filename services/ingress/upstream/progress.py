@@ -114,8 +114,9 @@ class Progress:
         overlap = len(self.delivered) - delivery.index
         if overlap < 0:
             raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {delivery.index}")
-        new_tokens = list(delivery.tokens)[overlap:]
-        self.duplicate_tokens += len(delivery.tokens) - len(new_tokens)
+        tokens = delivery.tokens
+        new_tokens = tokens[overlap:]
+        self.duplicate_tokens += len(tokens) - len(new_tokens)
         if delivery.HasField("usage"):
             self.update_usage(delivery.usage)
         self.delivered += new_tokens
@@ -123,7 +124,8 @@ class Progress:
             self._fingerprint = delivery.fingerprint
             for report in delivery.started:
                 self._add_attempt(report)
-        prompt_logprobs = () if overlap else _PromptEntries(delivery.prompt_logprobs)
+        scores_prompt = not overlap and delivery.HasField("prompt_logprobs")
+        prompt_logprobs = _PromptEntries(delivery.prompt_logprobs) if scores_prompt else ()
         return TokenBatch(new_tokens, delivery.logprobs[overlap:], prompt_logprobs or (), self.usage)
 
     def update_usage(self, usage: Usage) -> None:
