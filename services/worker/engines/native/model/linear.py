@@ -6,6 +6,7 @@ The operators are private to PyTorch, whose version is pinned, so this module is
 
 from __future__ import annotations
 
+import os
 import platform
 from typing import cast
 
@@ -16,6 +17,11 @@ from libs.models.errors import UnsupportedArchitectureError, UnsupportedDeviceEr
 
 # Below this size, oneDNN's overhead for each call and for each new batch size exceeds the gain.
 _MIN_PACKED_WEIGHTS = 1 << 16
+
+# oneDNN compiles a kernel of about 0.6 MB for each matrix shape and batch size, in about 2 ms. It and PyTorch each keep
+# 1,024 by default, which prompts of different lengths would soon fill. They read these variables at first use.
+os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "96")
+os.environ.setdefault("LRU_CACHE_CAPACITY", "96")
 
 
 class Float32Linear(nn.Module):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 from pathlib import Path
 
@@ -42,6 +43,18 @@ def test_packed_layers_match_transformers(
     prompt = pair.prompt(150, seed=1)
     with Harness(pair, pages=16) as harness:
         assert pair.max_logit_gap(prompt, harness.run(harness.job("a", prompt, 16))) < 1e-4
+
+
+def test_new_batch_sizes_do_not_keep_adding_memory() -> None:
+    layer = linear.Float32Linear(nn.Linear(576, 192))
+
+    def resident_bytes_after(batch_sizes: range) -> int:
+        for rows in batch_sizes:
+            layer(torch.zeros(rows, 576))
+        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+    full_cache = resident_bytes_after(range(1, 129))
+    assert resident_bytes_after(range(129, 513)) - full_cache < 64 << 20
 
 
 def test_float16_weights_do_not_share_kv_cache_with_float32_weights(folders: dict[str, Path]) -> None:
