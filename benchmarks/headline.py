@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import random
 import statistics
 import sys
@@ -213,6 +214,7 @@ class Run:
         """Summarize the turns. Throughput leaves out the time in which the clients waited for a restart to end."""
         streams = [turn.stream for turn in self.turns]
         ttfts_ms = [stream.ttft_ms for stream in streams if stream.arrivals_s]
+        gaps_s = [later - earlier for stream in streams for earlier, later in itertools.pairwise(stream.arrivals_s)]
         return {
             "turns": len(streams),
             "ttft_mean_ms": round(statistics.mean(ttfts_ms)),
@@ -222,6 +224,7 @@ class Run:
             "recomputed_tokens": sum(turn.recomputed_tokens for turn in self.turns),
             "broken_streams": sum(bool(stream.error) for stream in streams),
             "resumed_streams": sum(bool(turn.resumes) for turn in self.turns),
+            "longest_token_gap_ms": round(max(gaps_s, default=0) * 1e3),
             "errors": [stream.error for stream in streams if stream.error],
             "tiers": Counter(stream.served["tier"] for stream in streams if stream.served),
             "ttfts_ms": [round(ttft_ms) for ttft_ms in ttfts_ms],
@@ -303,7 +306,7 @@ def show(settings: Settings, results: Results) -> None:
             print(table_row(system, condition, results))
 
     def p95(cell: Mapping[str, Any]) -> Bar:
-        broken = f", {cell['broken_streams']} broken" if cell["broken_streams"] else ""
+        broken = f"\n{cell['broken_streams']} broken" if cell["broken_streams"] else ""
         return Bar(cell["ttft_p95_ms"] / 1e3, f"{cell['ttft_p95_ms'] / 1e3:.2f}{broken}")
 
     metrics = {

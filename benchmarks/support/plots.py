@@ -52,6 +52,7 @@ def plot(name: str, title: str, systems: Sequence[str], rows: Sequence[Sequence[
             axis.set_yticks(range(len(systems)), systems)
             axis.set_title(panel.title, fontsize=10, loc="left", fontweight="bold")
             axis.set_xlabel(panel.unit, fontsize=9)
+            axis.locator_params(axis="x", nbins=5)
             axis.tick_params(labelsize=9, left=False)
             axis.spines[["top", "right"]].set_visible(False)
     figure.savefig(REPORTS / f"{name}.png", dpi=130)
