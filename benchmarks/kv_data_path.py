@@ -307,7 +307,7 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--chunks", type=int, default=12, help="chunks per transfer; more than 8 exceed the budgets")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--lmcache", action=argparse.BooleanOptionalAction, default=True, help="also run LMCache")
     args = parser.parse_args()
     if args.lmcache and not LMCACHE.exists():
