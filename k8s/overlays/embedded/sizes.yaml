@@ -37,8 +37,8 @@ spec:
       containers:
         - name: ingress
           resources:
-            requests: {cpu: 50m, memory: 640Mi}
-            limits: {cpu: 1, memory: 640Mi}
+            requests: {cpu: 50m, memory: 512Mi}
+            limits: {cpu: 1, memory: 512Mi}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -50,8 +50,8 @@ spec:
       containers:
         - name: worker
           resources:
-            requests: {cpu: 250m, memory: 2Gi}
-            limits: {cpu: 2, memory: 2Gi}
+            requests: {cpu: 250m, memory: 2560Mi}
+            limits: {cpu: 2, memory: 2560Mi}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -70,8 +70,8 @@ spec:
       containers:
         - name: etcd
           resources:
-            requests: {cpu: 50m, memory: 256Mi}
-            limits: {cpu: 1, memory: 256Mi}
+            requests: {cpu: 50m, memory: 192Mi}
+            limits: {cpu: 1, memory: 192Mi}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -90,8 +90,8 @@ spec:
       containers:
         - name: minio
           resources:
-            requests: {cpu: 50m, memory: 768Mi}
-            limits: {cpu: 1, memory: 768Mi}
+            requests: {cpu: 50m, memory: 640Mi}
+            limits: {cpu: 1, memory: 640Mi}
   volumeClaimTemplates:
     - metadata:
         name: data
