@@ -107,8 +107,9 @@ async def check_conversation_and_its_statistics(page: Page, deployment: Deployme
     await wait_for_checkpoints(deployment, "worker-0")
     await route_only_to(page, deployment, "worker-1")
     third = await send(page, "Go on.")
-    await third.get_by_role("button", name="Why this worker?").click()
     restored, third_computed = await check_receipt(deployment, third)
+    # The page waits only a few seconds for a decision record, so click once the record exists.
+    await third.get_by_role("button", name="Why this worker?").click()
     assert re.search(r"[1-9][\d,]* restored \((peer|object)", await third.inner_text())
     await expect(page.locator("#decision")).to_contain_text(re.compile("worker-1 was .*(on a peer|object store)"))
     await expect(page.locator("#decision tr", has_text="✓")).to_contain_text("worker-1")

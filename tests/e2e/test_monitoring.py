@@ -108,7 +108,8 @@ async def test_alerts_evaluate_without_errors(prometheus: Prometheus) -> None:
         if all(rule["health"] != "unknown" for rule in rules):
             break
     assert {rule["name"]: rule.get("lastError") for rule in rules} == dict.fromkeys(alert_rules())
-    await assert_data(prometheus, ['ALERTS{alertname="SegueRequestsFailing", alertstate="pending"}'])
+    # The alert is pending for only five minutes after the failed streams.
+    await assert_data(prometheus, ['max_over_time(ALERTS{alertname="SegueRequestsFailing", alertstate="pending"}[1h])'])
 
 
 async def test_every_metric_in_the_runbook_exists(prometheus: Prometheus) -> None:
