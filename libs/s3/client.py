@@ -119,7 +119,8 @@ class _DeadlinePool(urllib3.PoolManager):
             return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
         except urllib3.exceptions.ProtocolError:
             # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
-            # so after a refusal. Every request of this client is safe to repeat, so send it once on a new connection.
+            # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the
+            # catalog removes, or fail to complete one twice. So send it once more on a new connection.
             self.clear()
             return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
 

@@ -102,6 +102,7 @@ class ChunkCheckpointer:
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
         self._closed = False
+        self._uploads_failing = False  # Only the first of a series of failures is logged.
         self._tasks = {
             spawn(self._lookup_loop(), name="checkpoint lookup"),
             spawn(self._capture_loop(), name="checkpoint capture"),
@@ -328,7 +329,11 @@ class ChunkCheckpointer:
                     checkpoint.record = await _run_on(
                         self._upload_executor, partial(self._put, checkpoint.range, objects)
                     )
-                except TierError:
+                    self._uploads_failing = False
+                except TierError as error:
+                    if not self._uploads_failing:
+                        log.warning("checkpoint upload failed; retrying", error=str(error))
+                    self._uploads_failing = True
                     self._counts.put_failed += 1
                     await retry.wait()
             if not checkpoint.settled:

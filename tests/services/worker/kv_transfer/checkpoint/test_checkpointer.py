@@ -120,13 +120,15 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     await worker.save()
 
 
-async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy):
+async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy, caplog):
     worker = await start_worker(s3_proxy=s3_proxy)
     break_link(s3_proxy, "refuse")
     ranges = worker.prefill()
     await until(lambda: worker.counts.checkpoint.put_failed >= 2)
     assert not worker.engine.settled and not await worker.lookup()
     assert len(worker.files()) >= 2
+    (warning,) = (record for record in caplog.records if "upload failed" in record.getMessage())
+    assert s3_proxy.address in warning.segue_fields["error"]
     s3_proxy.heal()
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges)) and len(await worker.lookup()) == 5
