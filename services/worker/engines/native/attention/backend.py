@@ -85,7 +85,7 @@ def paged_attention(
         outputs.append(attended.reshape(count, heads, dim))
     for prefill in group.prefills:
         attended = scaled_dot_product_attention(
-            query[0, :, prefill.start : prefill.end].unflatten(0, (kv_heads, -1)),
+            torch.unflatten(query[0, :, prefill.start : prefill.end], 0, (kv_heads, -1)),
             _broadcast_kv_heads(keys.index_select(0, prefill.pages), heads),
             _broadcast_kv_heads(values.index_select(0, prefill.pages), heads),
             attn_mask=prefill.bias,
