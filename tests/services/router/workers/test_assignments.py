@@ -13,6 +13,7 @@ from libs.controller.protocol import (
     ErrorDelivery,
     FinishReason,
     Offer,
+    PrefillCost,
     ResultStatus,
     StatusCode,
     Tier,
@@ -190,7 +191,14 @@ async def test_resume_keeps_the_model_variant() -> None:
 
 async def test_load_is_balanced_between_heartbeats() -> None:
     async with running(None, None, max_inflight_offers=40) as harness:
-        streams = [await harness.ingress.submit(request(600, 2)) for _ in range(40)]
+        # Assumed load drains in real time, so each prompt must take far longer than this test.
+        slow_prefill = (PrefillCost(100_000, 1_000.0),)
+        for worker in harness.workers:
+            worker.heartbeat = replace(worker.heartbeat, prefill=slow_prefill)
+            worker.send_heartbeat()
+        views = harness.router.monitor.fleet.views
+        await eventually(lambda: all(view.heartbeat.prefill == slow_prefill for view in views().values()), "reported")
+        streams = [await harness.ingress.submit(request(600, 2, tokens=(token,) * 600)) for token in range(40)]
         await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 40, "all offered")
         assert [len(worker.jobs) for worker in harness.workers] == [20, 20]
         for job in (job for worker in harness.workers for job in worker.jobs):
