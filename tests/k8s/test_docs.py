@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
+from typer.main import get_command
 
+from cli.__main__ import app
 from k8s.check import ROOT
 from k8s.rules import known_variables, settings_of
 from libs.service.settings import SERVICES, ServiceSettings
@@ -14,10 +17,16 @@ from libs.service.settings import SERVICES, ServiceSettings
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
+def cli_variables(command: Any) -> set[str]:
+    """Return the environment variables that a command and its subcommands read."""
+    own = {parameter.envvar for parameter in command.params if parameter.envvar}
+    return own.union(*map(cli_variables, getattr(command, "commands", {}).values()))
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_variables_are_settings(page: Path) -> None:
     named = set(re.findall(r"\bSEGUE_[A-Z0-9_]*[A-Z0-9]\b", page.read_text()))
-    assert named <= known_variables(*SERVICES)
+    assert named <= known_variables(*SERVICES) | cli_variables(get_command(app))
 
 
 def test_tuned_settings_exist() -> None:

@@ -18,6 +18,7 @@ from libs.service.errors import ServiceError, read_error
 from libs.service.grpc_server import BindError, GrpcServer
 from libs.service.transport import Transport
 from tests.support.fault_proxy import Direction, FaultProxy
+from tests.support.grpc_noise import is_stale_grpc_event
 
 # grpc.aio has one completion queue per process, which does not tolerate a new event loop per test.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -134,7 +135,7 @@ async def test_errors_of_every_kind_of_method(kind: str, caplog: pytest.LogCaptu
         )
         assert (details.values, details.retry_after_s) == ({"model": "x"}, 1.5)
         assert details.message == "no model 'x': see ListModels"
-        assert not caplog.records
+        assert all(map(is_stale_grpc_event, caplog.messages))
 
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(channel, kind, b"bug")

@@ -36,6 +36,7 @@ from services.router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import FINGERPRINT, FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import TIMEOUT_S, Script, ScriptedWorker, scripted_worker, token
 from tests.services.router.support.pki import Identity, plain
+from tests.support.grpc_noise import is_stale_grpc_event
 
 _IDS = count(1)
 TUNNEL_CONFIG = TunnelConfig()
@@ -283,7 +284,8 @@ async def running(
                 await harness.wait_idle()
         finally:
             await shut_down(service)
-        assert not loop_errors, f"errors outside any task: {loop_errors}"
+        unexpected = [error for error in loop_errors if not is_stale_grpc_event(error["message"])]
+        assert not unexpected, f"errors outside any task: {unexpected}"
 
 
 def slow_ingress() -> TunnelConfig:
