@@ -109,11 +109,12 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
     from cli.dashboard.server import serve_dashboard
 
     stop = _StopSignals()
-    async with AsyncExitStack() as stack:
+    # The dashboard stops last, or its shutdown would absorb the second Ctrl-C that is meant for the cluster's.
+    async with AsyncExitStack() as outer_stack, AsyncExitStack() as stack:
         with _startup_progress() as progress:
             cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
             dashboard = serve_dashboard(Target(cluster.router_target), cluster.catalog_target, cluster.base_url)
-            dashboard_link = await stack.enter_async_context(dashboard)
+            dashboard_link = await outer_stack.enter_async_context(dashboard)
         addresses = LocalCluster(
             state=spec.state,
             api_url=cluster.base_url,
