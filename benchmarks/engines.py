@@ -70,8 +70,8 @@ class Settings:
     # The peers' default steps are larger, which lengthens their token gaps beside a prefill.
     peer_batch_tokens: int = 512
     vllm_args: str = ""
-    # On a CPU, flash attention halves llama.cpp's decode speed at long context.
-    llama_args: str = "--flash-attn off --cache-ram 0"
+    # Without flash attention, llama.cpp decodes faster at long context, but prefills many times slower.
+    llama_args: str = "--flash-attn on --cache-ram 0"
 
 
 @dataclass(frozen=True)
