@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from typing import Any, NoReturn
 
 import grpc
@@ -50,25 +51,21 @@ def wrap_handler(handler: Any, wrap: Callable[[Behavior], Behavior]) -> Any:
 
 
 def _with_error_handling(behavior: Behavior, method: str) -> Behavior:
-    # grpc.aio inspects a handler to see whether it yields or writes its responses, so the wrapper must match.
-    if inspect.isasyncgenfunction(behavior):
+    yields_responses = inspect.isasyncgenfunction(behavior)
 
-        async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
-            try:
-                async for response in behavior(request, context):
-                    yield response
-            except Exception as error:
-                await _abort(error, context, method)
-
-        return generator
-
-    async def coroutine(request: Any, context: Any) -> Any:
+    async def handle(request: Any, context: Any) -> Any:
         try:
-            return await behavior(request, context)
+            if not yields_responses:
+                return await behavior(request, context)
+            # If gRPC wrote these itself, it would log a traceback whenever a client cancels during a write.
+            async with aclosing(behavior(request, context)) as responses:
+                async for response in responses:
+                    await context.write(response)
         except Exception as error:
             await _abort(error, context, method)
+        return None
 
-    return coroutine
+    return handle
 
 
 async def _abort(error: Exception, context: Any, method: str) -> NoReturn:

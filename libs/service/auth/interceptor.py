@@ -6,6 +6,7 @@ import copy
 import inspect
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
@@ -51,8 +52,9 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-
     def _guard(self, behavior: Behavior, method: str) -> Behavior:
         async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
             role = self._authorize(method, context)
-            async for response in behavior(request, context):
-                yield _visible_part(response, role)
+            async with aclosing(behavior(request, context)) as responses:
+                async for response in responses:
+                    yield _visible_part(response, role)
 
         async def coroutine(request: Any, context: Any) -> Any:
             role = self._authorize(method, context)

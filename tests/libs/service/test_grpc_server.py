@@ -300,6 +300,34 @@ async def test_client_connects_to_a_server_whose_handshake_is_slow() -> None:
             await channel.channel_ready()
 
 
+async def test_a_stream_that_its_client_cancels_is_closed_without_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    closed: asyncio.Queue[None] = asyncio.Queue()
+
+    async def endless(request: bytes, context: Any) -> AsyncIterator[bytes]:
+        try:
+            while True:
+                yield bytes(1 << 20)
+        finally:
+            closed.put_nowait(None)
+
+    def register_endless(_servicer: object, server: grpc.aio.Server) -> None:
+        handlers = {"Generator": grpc.unary_stream_rpc_method_handler(endless)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Endless", handlers),))
+
+    server = GrpcServer("127.0.0.1:0", Transport())
+    server.add(None, register_endless, "test.Endless")
+    await server.start()
+    async with open_channel(server.target, Transport()) as channel:
+        # Whether the server first notices the cancellation or a failed write varies from call to call.
+        for _ in range(50):
+            running = channel.unary_stream("/test.Endless/Generator")(b"", timeout=60)
+            await running.read()
+            running.cancel()
+            await asyncio.wait_for(closed.get(), 60)
+        await server.stop(1)
+    assert [record for record in caplog.records if record.levelname == "ERROR" and record.name != "asyncio"] == []
+
+
 async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     entered, exited = asyncio.Event(), asyncio.Event()
 
