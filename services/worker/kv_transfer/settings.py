@@ -31,7 +31,7 @@ class RestoreSettings:
         cooldown_s: How long a source is skipped after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
-        slack_ms: How far a restore may fall behind prefill before it is abandoned.
+        slack_ms: How far a restore may fall behind both its prediction and prefill before it is abandoned.
         slack_fraction: The same limit as a fraction of the prefill time. The larger of the two applies.
     """
 

@@ -1,8 +1,12 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-The guarantee is that restoring, and then prefilling whatever was not restored, takes at most a fixed *slack* longer
-than prefilling everything. A restore therefore starts with the slack as its time limit. Each position that it reaches
-extends the limit by the prefill time saved, provided that prefill could resume from there.
+A restore is abandoned when it is more than a fixed *slack* behind both its predicted duration and prefill. It is behind
+prefill if computing the positions that it has reached would have been faster, counting only those from which prefill
+could resume. That test alone would end healthy restores: chunks are fetched concurrently and so arrive together, and a
+model with sliding windows can resume only near the end.
+
+Restoring, and then prefilling whatever was not restored, therefore takes at most the prediction and the slack longer
+than prefilling everything.
 
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
@@ -55,20 +59,25 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
 
 
 class RestoreBudget:
-    """The time limits of one plan. There are none until the engine has measured its prefill speed."""
+    """The time limits of a plan whose fetches should take `predicted_ms`. There are none until prefill is measured."""
 
-    def __init__(self, plan: RestorePlan, prefill: Sequence[PrefillCost], settings: RestoreSettings) -> None:
+    def __init__(
+        self, plan: RestorePlan, predicted_ms: float, prefill: Sequence[PrefillCost], settings: RestoreSettings
+    ) -> None:
+        self._predicted_ms = predicted_ms
+        self._spent_ms = plan.spent_ms
         self._prefill = tuple(prefill)
         self._start = plan.start
         self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
         self._slack_ms = max(settings.slack_ms, settings.slack_fraction * self._full_prefill_ms)
 
-    def allows(self, restore_ms: float) -> bool:
-        """Return whether a restore with this predicted duration is worth starting."""
+    def allows(self) -> bool:
+        """Return whether the restore is worth starting, given the time that earlier plans have taken."""
+        restore_ms = self._spent_ms + self._predicted_ms
         return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
 
     def limit_ms(self, position: int) -> float | None:
         """Return the total time allowed to a restore that has reached a resumable `position`, or None if unlimited."""
         if not self._full_prefill_ms:
             return None
-        return self._slack_ms + predict_prefill_ms(self._prefill, self._start, position)
+        return self._slack_ms + max(self._predicted_ms, predict_prefill_ms(self._prefill, self._start, position))

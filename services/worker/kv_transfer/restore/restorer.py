@@ -87,9 +87,9 @@ class ChunkRestorer:
     ) -> RestoreOutcome:
         started = time.monotonic()
         requests, invalid_entry = _plan_requests(plan, self._layout)
-        budget = RestoreBudget(plan, self._costs.prefill(), self._settings)
         predicted_ms = self._fetcher.predict_ms(request for chunk_requests in requests for request in chunk_requests)
-        if not budget.allows(plan.spent_ms + predicted_ms):
+        budget = RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings)
+        if not budget.allows():
             self._counts.skipped += 1
             return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, "prefill is predicted to be faster")
 

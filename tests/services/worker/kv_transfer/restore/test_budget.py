@@ -1,4 +1,4 @@
-"""A restore followed by prefill never takes more than the slack longer than prefill alone."""
+"""A healthy restore is never abandoned, and a failing one wastes at most its predicted time and the slack."""
 
 import pytest
 from hypothesis import given
@@ -46,11 +46,12 @@ def test_a_position_is_resumable_only_if_its_sliding_window_is_loaded():
 @given(
     costs=PREFILL_COSTS,
     layout=st.sampled_from([FULL, MIXED]),
+    predicted_ms=st.just(0.0) | st.floats(0.0, 5_000.0),
     fetch_times_ms=st.lists(st.floats(0.1, 5_000.0) | st.just(float("inf")), min_size=1, max_size=20),
 )
-def test_restoring_and_prefilling_the_rest_stays_within_the_slack(costs, layout, fetch_times_ms):
+def test_a_restore_wastes_at_most_its_prediction_and_the_slack(costs, layout, predicted_ms, fetch_times_ms):
     plan = make_plan(layout, len(fetch_times_ms))
-    budget, resumable = RestoreBudget(plan, costs, SETTINGS), resumable_positions(plan, layout)
+    budget, resumable = RestoreBudget(plan, predicted_ms, costs, SETTINGS), resumable_positions(plan, layout)
     elapsed_ms, position = 0.0, 0
     for chunk, fetch_ms in zip(plan.chunks, fetch_times_ms, strict=True):
         if elapsed_ms + fetch_ms > budget.limit_ms(position):
@@ -61,14 +62,15 @@ def test_restoring_and_prefilling_the_rest_stays_within_the_slack(costs, layout,
             position = chunk.node.chunk.end
     total_ms = elapsed_ms + predict_prefill_ms(costs, position, plan.boundary)
     prefill_only_ms = predict_prefill_ms(costs, 0, plan.boundary)
-    assert total_ms <= prefill_only_ms + max(300.0, 0.1 * prefill_only_ms) + 1e-6
+    assert total_ms <= prefill_only_ms + predicted_ms + max(300.0, 0.1 * prefill_only_ms) + 1e-6
 
 
 def test_there_is_no_limit_before_prefill_is_measured():
-    budget = RestoreBudget(make_plan(FULL, 3), [], SETTINGS)
-    assert budget.limit_ms(0) is None and budget.allows(1e9)
+    budget = RestoreBudget(make_plan(FULL, 3), 1e9, [], SETTINGS)
+    assert budget.limit_ms(0) is None and budget.allows()
 
 
 def test_a_restore_may_start_only_if_predicted_within_the_slack():
-    budget = RestoreBudget(make_plan(FULL, 4), [PrefillCost(1 << 20, 1.0)], SETTINGS)
-    assert budget.allows(1_024 + 300) and not budget.allows(1_024 + 301)
+    plan, costs = make_plan(FULL, 4), [PrefillCost(1 << 20, 1.0)]
+    assert RestoreBudget(plan, 1_024 + 300, costs, SETTINGS).allows()
+    assert not RestoreBudget(plan, 1_024 + 301, costs, SETTINGS).allows()

@@ -175,6 +175,14 @@ async def test_time_spent_on_earlier_plans_counts_against_the_slack(start_worker
     await worker.restore(stored)
 
 
+async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_worker, stored):
+    no_slack = replace(RESTORE, slack_ms=0, slack_fraction=0)
+    worker = await start_worker(prefill_ms_per_token=10_000.0, restore=no_slack)
+    fix_latency(worker.store.meter, 600_000.0)
+    await worker.restore(stored)
+    assert worker.store.counts.gets == RESTORED_OBJECTS
+
+
 async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(start_worker, stored):
     worker = await start_worker(prefill_ms_per_token=0.01)
     fix_latency(worker.store.meter, 5_000.0)
