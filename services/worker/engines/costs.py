@@ -19,8 +19,8 @@ _LARGE_STEP_WEIGHT = 0.5
 _FULL_WEIGHT_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
 _SMALLEST_BUCKET = 256
 _MIN_PREFILL_FRACTION = 0.1
-_MAX_DECODE_STALL_MS = 250.0
-_MIN_STEP_PREFILL_TOKENS = 64  # Matrix products with fewer rows waste much of the device's throughput.
+_MAX_TOKEN_GAP_MS = 200.0
+_MIN_STEP_PREFILL_TOKENS = 48  # Matrix products with fewer rows waste much of the device's throughput.
 _WARMUP_STABLE_RUNS = 6
 _WARMUP_IMPROVEMENT = 0.95
 _WARMUP_LONG_PROMPT = 300
@@ -57,12 +57,14 @@ class Backlog:
         prefilling: The prompt positions that each other running job has yet to compute.
         waiting: The same for jobs that are not running yet.
         step_elapsed_ms: Time since the current step started, or 0 between steps.
+        prefill_budget: Maximum prompt tokens in one step, if the engine allows fewer than a full step.
     """
 
     decoding: int = 0
     prefilling: Sequence[range] = ()
     waiting: Sequence[range] = ()
     step_elapsed_ms: float = 0.0
+    prefill_budget: int | None = None
 
 
 @dataclass(slots=True)
@@ -133,27 +135,30 @@ class StepCosts:
             position = stop
         return total_ms
 
-    def prefill_budget(self, position: int) -> int:
-        """Return how many prompt tokens from `position` can join a decode step without stalling its streams.
+    def prefill_budget(self, position: int, decodes: int) -> int:
+        """Return how many prompt tokens from `position` can join a step of `decodes` streams without stalling them.
 
         A GPU computes `step_tokens` in that time, but a CPU would need seconds.
         """
         full_step_ms = self.prefill_ms(position, position + self.step_tokens)
-        tokens = int(self.step_tokens * _MAX_DECODE_STALL_MS / max(full_step_ms, _MAX_DECODE_STALL_MS))
-        return max(tokens, _MIN_STEP_PREFILL_TOKENS)
+        decode_ms = self.decode_ms(decodes)
+        # If decode alone is slow, prefill may still double a step, or prompts would starve.
+        allowed_ms = max(_MAX_TOKEN_GAP_MS - decode_ms, decode_ms)
+        tokens = int(self.step_tokens * allowed_ms / max(full_step_ms, allowed_ms))
+        return min(max(tokens, _MIN_STEP_PREFILL_TOKENS), self.step_tokens)
 
     def backlog_ms(self, backlog: Backlog) -> float:
         """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them."""
         prompts = [*backlog.prefilling, *backlog.waiting]
         batch_size = backlog.decoding + len(backlog.prefilling)
         total_ms = sum(self.prefill_ms(prompt.start, prompt.stop) for prompt in prompts)
-        later_tokens = sum(map(len, prompts))
+        later_tokens, step_tokens = sum(map(len, prompts)), backlog.prefill_budget or self.step_tokens
         if backlog.step_elapsed_ms:
             running_tokens = sum(map(len, backlog.prefilling))
             # Prompts that finish in the current step also sample a token in it.
-            total_ms += self.decode_ms(batch_size if running_tokens <= self.step_tokens else backlog.decoding)
-            later_tokens -= min(running_tokens, self.step_tokens)
-        total_ms += later_tokens // self.step_tokens * self.decode_ms(batch_size)
+            total_ms += self.decode_ms(batch_size if running_tokens <= step_tokens else backlog.decoding)
+            later_tokens -= min(running_tokens, step_tokens)
+        total_ms += later_tokens // step_tokens * self.decode_ms(batch_size)
         return max(0.0, total_ms - backlog.step_elapsed_ms)
 
     def prefill_table(self) -> tuple[PrefillCost, ...]:

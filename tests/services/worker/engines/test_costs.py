@@ -108,6 +108,7 @@ def test_an_unmeasured_batch_size_uses_the_next_larger_or_the_largest(costs: Ste
         (Backlog(1, [range(1_600)], step_elapsed_ms=10), 160 + 5 + 2 * 9 - 10),
         (Backlog(waiting=[range(300), range(400)]), 70),
         (Backlog(1, waiting=[range(600)], step_elapsed_ms=1), 60 + 5 + 5 - 1),
+        (Backlog(1, waiting=[range(600)], prefill_budget=100), 60 + 6 * 5),
     ],
 )
 def test_backlog_time_is_prefill_plus_decode_minus_elapsed(backlog: Backlog, expected_ms: float) -> None:
@@ -133,8 +134,14 @@ def test_cheap_short_prompts_do_not_discount_the_first_step_of_a_long_one(costs:
     assert [costs.prefill_ms(0, length) for length in (200, 512, 1_024)] == pytest.approx([4.0, 32.0, 96.0])
 
 
-@pytest.mark.parametrize(("ms_per_token", "tokens"), [(None, STEP_TOKENS), (0.05, STEP_TOKENS), (2, 125), (50, 64)])
-def test_prefill_beside_decode_is_limited_by_time(costs: StepCosts, ms_per_token: float | None, tokens: int) -> None:
+@pytest.mark.parametrize(
+    ("ms_per_token", "decode_ms", "tokens"),
+    [(0, 0, STEP_TOKENS), (0.05, 10, STEP_TOKENS), (2, 10, 95), (2, 60, 70), (2, 400, 200), (50, 60, 48)],
+)
+def test_prefill_beside_decode_is_limited_by_time(
+    costs: StepCosts, ms_per_token: float, decode_ms: float, tokens: int
+) -> None:
     if ms_per_token:
         costs.record(ms_per_token * STEP_TOKENS, prefill_tokens=STEP_TOKENS, context=STEP_TOKENS)
-    assert costs.prefill_budget(0) == tokens
+        costs.record(decode_ms, decodes=1)
+    assert costs.prefill_budget(0, decodes=1) == tokens

@@ -154,11 +154,13 @@ class DeviceLoop:
             costs, started_s = self.costs(), self._step_started_s
             lanes, waiting = list(self._lanes.values()), [job for job, _ in self._waiting.values()]
         prefilling = [range(lane.computed, len(lane.tokens)) for lane in lanes if lane.pending > 1]
+        decoding = len(lanes) - len(prefilling)
         backlog = Backlog(
-            decoding=len(lanes) - len(prefilling),
+            decoding=decoding,
             prefilling=prefilling,
             waiting=[*(range(job.cached_tokens, len(job.request.tokens)) for job in waiting), *map(range, upcoming)],
             step_elapsed_ms=(time.perf_counter() - started_s) * 1e3 if started_s else 0.0,
+            prefill_budget=_prefill_budget(costs, lanes) if decoding else None,
         )
         wait_ms = costs.backlog_ms(backlog)
         if lanes:
@@ -260,9 +262,7 @@ class DeviceLoop:
         if masks := [lane.grammar.mask for lane in self._lanes.values() if lane.grammar]:
             wait(masks, MASK_WAIT_S)
         ready = [lane for lane in self._lanes.values() if lane.ready]
-        prefill_positions = [lane.computed for lane in ready if lane.pending > 1]
-        budget = self._costs.prefill_budget(max(prefill_positions)) if prefill_positions else None
-        return schedule([lane.view() for lane in ready], (), self._limits, budget)
+        return schedule([lane.view() for lane in ready], (), self._limits, _prefill_budget(self._costs, ready))
 
     def _fill_lanes(self) -> list[JobEnded]:
         """Move waiting jobs into free lanes, and return the events of those that failed to start."""
@@ -421,6 +421,12 @@ class DeviceLoop:
             first_token_ms=self._costs.decode_ms(decoding),
             queued_ms=self._costs.prefill_ms(lane.computed - lane.tokens_ahead, lane.computed),
         )
+
+
+def _prefill_budget(costs: StepCosts, lanes: Sequence[Lane]) -> int:
+    """Return how many prompt tokens a step may compute beside the lanes that decode."""
+    positions = [lane.computed for lane in lanes if lane.pending > 1]
+    return costs.prefill_budget(max(positions, default=0), decodes=len(lanes) - len(positions))
 
 
 def _compute_stream(device: torch.device) -> AbstractContextManager[object]:
