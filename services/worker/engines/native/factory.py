@@ -6,6 +6,7 @@ The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for on
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from libs.continuation.chain import CHUNK_TOKENS
@@ -34,22 +35,23 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     Raises:
         StartError: If the model cannot be loaded or its KV cache does not fit.
     """
+    # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more of those than cores, OpenMP
+    # sleeps between operators instead of spinning, which slows decode by about 15 %. So this thread must not live on.
+    loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
-        folder, model = await asyncio.to_thread(_load_model, settings)
+        folder, model = await asyncio.wrap_future(loader.submit(_load_model, settings))
+        kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
-    return build_native_engine(settings, folder, model)
+    finally:
+        loader.shutdown(wait=False)
+    return build_native_engine(settings, folder, model, kv)
 
 
-def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedModel) -> NativeEngine:
-    """Build an engine around a model that is already loaded from `folder`.
-
-    Raises:
-        StartError: If the KV cache does not fit.
-    """
+def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedModel, kv: KVCache) -> NativeEngine:
+    """Build an engine around a model that is already loaded from `folder`, and its KV cache."""
     limit_arenas()
     with explain_cuda_errors(model.device):
-        kv = _allocate_kv_cache(settings, model)
         context = _max_context(settings, model, kv)
         name = settings.model_name
         log.info("model loaded", model=name, device=str(model.device), context=context, kv_cache_bytes=kv.bytes)
@@ -73,11 +75,16 @@ def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
         return folder, load(folder, settings.device, settings.dtype, settings.quantization)
 
 
-def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:
-    layout = model.identity.layout
+def allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:
+    """Size the model's KV cache and allocate it on its device. Raises `StartError` if it does not fit."""
+    with explain_cuda_errors(model.device):
+        return KVCache(model.identity.layout, _count_pages(settings, model), settings.page_size, model.device)
+
+
+def _count_pages(settings: WorkerSettings, model: LoadedModel) -> dict[str, int]:
     try:
-        pages = split_budget(
-            layout,
+        return split_budget(
+            model.identity.layout,
             choose_kv_cache_bytes(settings, model.device),
             settings.page_size,
             sequence_tokens=settings.typical_sequence_tokens,
@@ -86,7 +93,6 @@ def _allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:
         )
     except ValueError as error:
         raise StartError(str(error), remedy="raise the setting kv_cache_bytes") from error
-    return KVCache(layout, pages, settings.page_size, model.device)
 
 
 def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> int:

@@ -33,7 +33,7 @@ from services.worker.engines.base import (
     TokensGenerated,
 )
 from services.worker.engines.echo.engine import EchoEngine
-from services.worker.engines.native.factory import build_native_engine
+from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from services.worker.engines.native.model.load import load
 from services.worker.engines.vllm.engine import VllmEngine
 from services.worker.models.tiny import write_tiny
@@ -78,7 +78,8 @@ async def engine_factory(request, tmp_path_factory):
         yield partial(EchoEngine, SETTINGS)
     elif request.param == "native":
         write_tiny(folder)
-        yield partial(build_native_engine, SETTINGS, folder, load(folder, DEVICE, "float32"))
+        model = load(folder, DEVICE, "float32")
+        yield lambda: build_native_engine(SETTINGS, folder, model, allocate_kv_cache(SETTINGS, model))
     else:
         async with shared_host(settings_for_vllm(request.param, folder)) as new_engine:
             yield new_engine

@@ -35,7 +35,7 @@ from libs.service.transport import Transport
 from services.worker.endpoint.registration import Registration
 from services.worker.engines.base import Engine
 from services.worker.engines.native.engine import NativeEngine
-from services.worker.engines.native.factory import build_native_engine
+from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from services.worker.engines.native.model.load import load
 from services.worker.kv_transfer.null import NullStorage
 from services.worker.kv_transfer.storage import Storage, open_storage, storage_settings
@@ -195,7 +195,8 @@ async def run_worker(
     model = load_once(folder, DEVICE, "float32")
     size = {"kv_cache_bytes": cache_tokens * model.identity.layout.bytes_per_token}
     settings = WorkerSettings(**{**DEFAULT_SETTINGS, **size, **(stores or {}), **overrides})
-    async with serve(ModelWorker, settings, build_native_engine(settings, folder, model), bool(stores)) as worker:
+    engine = build_native_engine(settings, folder, model, allocate_kv_cache(settings, model))
+    async with serve(ModelWorker, settings, engine, bool(stores)) as worker:
         yield worker
 
 

@@ -98,7 +98,8 @@ class PageTables:
         self.page_size = page_size
         self.device = device
         width = -(-max_context // page_size)
-        self.tables = tuple(torch.zeros((lanes, width), dtype=torch.int64, device=device) for _ in layout.groups)
+        # Only uploaded entries are read. Zeroing the rest could start OpenMP threads on the event loop's thread.
+        self.tables = tuple(torch.empty((lanes, width), dtype=torch.int64, device=device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
 
     def upload(self, lane: int, group: str, pages: Sequence[int]) -> None:

@@ -73,12 +73,10 @@ async def test_cuda_failure_while_loading_suggests_cpu(
         await factory.load_native_engine(WorkerSettings(model=str(folders["tiny"])))
 
 
-async def test_cuda_failure_while_allocating_suggests_cpu(
-    monkeypatch: pytest.MonkeyPatch, model: LoadedModel, tmp_path: Path
-) -> None:
+async def test_cuda_failure_while_allocating_suggests_cpu(monkeypatch: pytest.MonkeyPatch, model: LoadedModel) -> None:
     monkeypatch.setattr(factory, "KVCache", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     with pytest.raises(StartError, match=r"out of memory.*fewer workers.*--device cpu"):
-        factory.build_native_engine(WorkerSettings(kv_cache_bytes="8MiB"), tmp_path, replace(model, device=CUDA))
+        factory.allocate_kv_cache(WorkerSettings(kv_cache_bytes="8MiB"), replace(model, device=CUDA))
 
 
 def test_cpu_errors_pass_through() -> None:

@@ -23,7 +23,7 @@ from services.worker.engines.base import (
     TokensGenerated,
 )
 from services.worker.engines.costs import StepCosts
-from services.worker.engines.native.factory import build_native_engine
+from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from services.worker.engines.native.runtime.errors import JobRejectedError
 from services.worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, FixedPages, Harness, ModelPair
@@ -123,7 +123,7 @@ async def test_warm_up_excludes_compilation_from_the_costs(
     settings = WorkerSettings.model_validate(
         {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "lanes": lanes, "threads": 1}
     )
-    engine = build_native_engine(settings, folders["tiny"], tiny.model)
+    engine = build_native_engine(settings, folders["tiny"], tiny.model, allocate_kv_cache(settings, tiny.model))
     engine.start(lambda _: None)
     try:
         await engine.warm_up()
@@ -365,7 +365,8 @@ def test_a_resumed_stream_gets_a_lane_before_new_requests(tiny: ModelPair) -> No
 def test_a_slow_prefill_is_split_only_while_another_job_decodes(
     tiny: ModelPair, monkeypatch: pytest.MonkeyPatch, decoding: bool, ends: list[int]
 ) -> None:
-    monkeypatch.setattr(StepCosts, "prefill_ms", lambda _, start, end: 2.5 * (end - start))
+    monkeypatch.setattr(StepCosts, "prefill_ms", lambda _, start, end: 1.5 * (end - start))
+    monkeypatch.setattr(StepCosts, "decode_ms", lambda _, batch_size: 50.0)
     harness = Harness(tiny, token_budget=512)
     pages = FixedPages(harness.tables(301))
     if decoding:  # A prompt of one token decodes from the first step on.
