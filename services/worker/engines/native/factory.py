@@ -36,7 +36,7 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
         StartError: If the model cannot be loaded or its KV cache does not fit.
     """
     # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more of those than cores, OpenMP
-    # sleeps between operators instead of spinning, which slows decode by about a tenth. So this thread must not live on.
+    # sleeps between operators instead of spinning, which slows decode by about a tenth. The loader must exit.
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
         folder, model = await asyncio.wrap_future(loader.submit(_load_model, settings))
