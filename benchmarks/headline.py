@@ -28,7 +28,7 @@ import numpy as np
 from benchmarks.support.flags import parse_flags
 from benchmarks.support.fleets import WORKERS, Fleet, segue_fleet, vllm_fleet
 from benchmarks.support.plots import Bar, Panel, plot
-from benchmarks.support.report import commit, earlier_systems, progress, save_report
+from benchmarks.support.report import commit, earlier_systems, progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import Client, OnToken, Stream, http_client
 from cli.embedded.children import Sink
@@ -50,8 +50,10 @@ CONDITIONS = {"steady": "Steady", "restart": "Rolling restart, one kill -9", "ov
 TARGET_P95_SPEEDUP = {"steady": 1, "restart": 5, "overflow": 5}
 PAUSE_S = 2.0
 
-Results = dict[str, dict[str, Any]]
-"""Summaries by system and condition."""
+Summary = dict[str, Any]
+"""The figures of one run of a condition."""
+Results = dict[str, dict[str, list[Summary]]]
+"""The runs by system and condition."""
 Fault = Callable[[Callable[[], None]], Awaitable[None]]
 """Restarts a worker. It calls its argument just before, to let the waiting clients start."""
 
@@ -70,6 +72,8 @@ class Settings:
     answer_tokens: int = 16
     conversations: int = 4
     steady_rounds: int = 6
+    # In this condition the systems differ by less than a shared machine's speed drifts, so they take several turns.
+    steady_runs: int = 3
     restart_rounds: int = 3  # For each of the two restarts.
     overflow_conversations: int = 16  # 1.5 times the KV cache of both workers.
     overflow_rounds: int = 2
@@ -114,7 +118,7 @@ class Workload:
         text = PromptGenerator(self._folder, seed=0)
         await asyncio.gather(*(self._client.complete(text.text(text.prompt(64)), 4) for _ in range(2 * WORKERS)))
 
-    async def measure(self, condition: str) -> dict[str, Any]:
+    async def measure(self, condition: str) -> Summary:
         """Run one condition. Its conversations continue from their first turns, which are not measured."""
         settings = self._settings
         count = settings.overflow_conversations if condition == "overflow" else settings.conversations
@@ -210,7 +214,7 @@ class Run:
             await asyncio.gather(*clients)
             self._load_s += time.perf_counter() - start_s
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self) -> Summary:
         """Summarize the turns. Throughput leaves out the time in which the clients waited for a restart to end."""
         streams = [turn.stream for turn in self.turns]
         ttfts_ms = [stream.ttft_ms for stream in streams if stream.arrivals_s]
@@ -264,32 +268,43 @@ def start(
     return vllm_fleet(http, folder, settings.model, worker, sink, lmcache_gib)
 
 
-async def measure(system: str, conditions: Sequence[str], settings: Settings, results: Results) -> None:
+async def measure(system: str, number: int, conditions: Sequence[str], settings: Settings, results: Results) -> None:
+    """Start a system for the `number`th time, and add one run of each condition to `results`."""
     folder = resolve(settings.model, default_cache(), lambda *_: None)
     progress(f"{SYSTEMS[system]}: starting")
-    with log_file(f"headline-{system}") as sink:
+    with log_file(f"headline-{system}-{number}") as sink:
         async with http_client() as http, start(system, settings, folder, http, sink) as fleet:
             workload = Workload(settings, folder, fleet, Client(http, fleet.base_url, served_name(settings.model)))
             await workload.warm_up()
             for condition in conditions:
                 progress(f"{SYSTEMS[system]}: {condition}")
-                results.setdefault(system, {})[condition] = await workload.measure(condition)
+                summary = await workload.measure(condition)
+                results.setdefault(system, {}).setdefault(condition, []).append(summary)
                 save_report("headline", {"settings": asdict(settings), "systems": results})
                 progress(table_row(system, condition, results))
 
 
+def median(runs: Sequence[Summary], name: str) -> float:
+    return spread(run[name] for run in runs)["median"]
+
+
 def table_row(system: str, condition: str, results: Results) -> str:
-    cell, baseline = results[system][condition], results.get(BASELINE, {}).get(condition)
+    runs, baseline = results[system][condition], results.get(BASELINE, {}).get(condition)
+
+    def cell(name: str, style: str = ",.0f") -> str:
+        middle, low, high = (format(value, style) for value in spread(run[name] for run in runs).values())
+        return middle if low == high else f"{middle} ({low}–{high})"
+
     versus = ""
     if baseline and system != BASELINE:
-        speedup, target = baseline["ttft_p95_ms"] / cell["ttft_p95_ms"], TARGET_P95_SPEEDUP[condition]
+        speedup, target = median(baseline, "ttft_p95_ms") / median(runs, "ttft_p95_ms"), TARGET_P95_SPEEDUP[condition]
         versus = f"{speedup:.2f}x"
         if system.startswith("segue"):
             versus += f" (target {target}x: {'met' if speedup >= target else 'missed'})"
     return (
-        f"| {condition} | {SYSTEMS[system]} | {cell['ttft_mean_ms']:,} | {cell['ttft_p95_ms']:,} | {versus} "
-        f"| {cell['output_tokens_per_s']:.1f} | {cell['recomputed_tokens']:,} "
-        f"| {cell['broken_streams']} of {cell['turns']} |"
+        f"| {condition} | {SYSTEMS[system]} | {cell('ttft_mean_ms')} | {cell('ttft_p95_ms')} | {versus} "
+        f"| {cell('output_tokens_per_s', '.1f')} | {cell('recomputed_tokens')} "
+        f"| {sum(run['broken_streams'] for run in runs)} of {sum(run['turns'] for run in runs)} |"
     )
 
 
@@ -305,21 +320,28 @@ def show(settings: Settings, results: Results) -> None:
         for system in systems:
             print(table_row(system, condition, results))
 
-    def p95(cell: Mapping[str, Any]) -> Bar:
-        broken = f"\n{cell['broken_streams']} broken" if cell["broken_streams"] else ""
-        return Bar(cell["ttft_p95_ms"] / 1e3, f"{cell['ttft_p95_ms'] / 1e3:.2f}{broken}")
+    def bar(runs: Sequence[Summary], name: str) -> Bar:
+        scale, style = (1e-3, ".2f") if name.endswith("_ms") else (1, ".1f")
+        middle, low, high = spread(run[name] * scale for run in runs).values()
+        broken = sum(run["broken_streams"] for run in runs)
+        note = f"\n{broken} broken" if broken and name == "ttft_p95_ms" else ""
+        return Bar(middle, f"{middle:{style}}{note}", (low, high) if len(runs) > 1 else None)
 
     metrics = {
-        "p95 TTFT, s (lower is better)": p95,
-        "mean TTFT, s (lower is better)": lambda cell: Bar(mean := cell["ttft_mean_ms"] / 1e3, f"{mean:.2f}"),
-        "output tokens/s (higher is better)": lambda cell: Bar(rate := cell["output_tokens_per_s"], f"{rate:.1f}"),
+        "p95 TTFT, s (lower is better)": "ttft_p95_ms",
+        "mean TTFT, s (lower is better)": "ttft_mean_ms",
+        "output tokens/s (higher is better)": "output_tokens_per_s",
     }
     rows = [
         [
-            Panel("" if row else CONDITIONS[condition], unit, {SYSTEMS[name]: bar(cell) for name, cell in by.items()})
-            for condition, by in cells.items()
+            Panel(
+                "" if row else CONDITIONS[condition],
+                unit,
+                {SYSTEMS[system]: bar(runs, name) for system, runs in systems.items()},
+            )
+            for condition, systems in cells.items()
         ]
-        for row, (unit, bar) in enumerate(metrics.items())
+        for row, (unit, name) in enumerate(metrics.items())
     ]
     title = (
         f"Follow-up turns about {settings.document_tokens:,}-token documents: "
@@ -334,21 +356,25 @@ def main() -> None:
     parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=list(CONDITIONS))
     settings, args = parse_flags(parser, Settings, SYSTEMS)
     conditions = [condition for condition in CONDITIONS if condition in args.conditions]
-    results, failed = earlier_systems("headline", asdict(settings)), []
+    results, failed = earlier_systems("headline", asdict(settings)), set[str]()
+    for system, condition in itertools.product(args.systems, conditions):
+        results.get(system, {}).pop(condition, None)
+    passes = [conditions, *[["steady"]] * (settings.steady_runs - 1)] if "steady" in conditions else [conditions]
 
     async def measure_all() -> None:
-        for system in args.systems:
-            try:
-                await measure(system, conditions, settings, results)
-            except Exception:
-                traceback.print_exc()
-                failed.append(system)
+        for number, selected in enumerate(passes, start=1):
+            for system in args.systems[:: 1 if number % 2 else -1]:
+                try:
+                    await measure(system, number, selected, settings, results)
+                except Exception:
+                    traceback.print_exc()
+                    failed.add(system)
 
     asyncio.run(measure_all())
     if results:
         show(settings, results)
     if failed:
-        sys.exit(f"not completed: {' '.join(failed)}. See reports/logs, and repeat them with --systems")
+        sys.exit(f"not completed: {' '.join(sorted(failed))}. See reports/logs, and repeat them with --systems")
 
 
 if __name__ == "__main__":
