@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -98,8 +99,8 @@ class PageTables:
         self.page_size = page_size
         self.device = device
         width = -(-max_context // page_size)
-        # Only uploaded entries are read. Zeroing the rest could start OpenMP threads on the event loop's thread.
-        self.tables = tuple(torch.empty((lanes, width), dtype=torch.int64, device=device) for _ in layout.groups)
+        # Filling a large tensor in PyTorch would start OpenMP threads on the event loop's thread (see `factory`).
+        self.tables = tuple(torch.from_numpy(np.zeros((lanes, width), np.int64)).to(device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
 
     def upload(self, lane: int, group: str, pages: Sequence[int]) -> None:

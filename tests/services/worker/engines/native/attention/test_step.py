@@ -90,6 +90,13 @@ def test_rows_see_their_window_and_nothing_else(step: tuple[list[Span], list[Spa
     assert built.logit_rows.tolist() == ends
 
 
+def test_new_tables_map_to_page_zero_as_the_device_check_assumes() -> None:
+    for _ in range(10):  # Each round can reuse the memory that the last one poisoned.
+        for table in PageTables(LAYOUT, (WINDOW, None), LANES, CONTEXT, PAGE, torch.device("cpu")).tables:
+            assert not table.any()
+            table.fill_(-1)
+
+
 def test_lanes_of_very_different_length_are_not_padded_together() -> None:
     spans = [Span(lane, start, [1], needs_logits=True) for lane, start in enumerate([190, 180, 20, 3])]
     full = build_step(tables_for(spans), spans, [], torch.float32).groups[1]
