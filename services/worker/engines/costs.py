@@ -77,7 +77,7 @@ class StepCosts:
         decode: The time of a decode-only step, by batch size.
         prefill: The time per token of a prefill-only step, by *bucket*: the context length after the step, rounded up
             to a power of two.
-        mixed_prefill: The same for steps that also decode. It is used only for buckets that `prefill` lacks.
+        mixed_prefill: The same for steps that also decode, less that decode. It fills in the buckets `prefill` lacks.
     """
 
     step_tokens: int
@@ -106,9 +106,8 @@ class StepCosts:
         if not prefill_tokens:
             self._add_sample(self.decode, decodes, ms, 1.0)
             return
-        if first_token:
-            # Routers add one decode step for the first token, so it must not be charged to the prompt as well.
-            ms = max(ms - self.decode_ms(decodes + 1), _MIN_PREFILL_FRACTION * ms)
+        # Predictions add the decodes beside a prompt and its first token, so the prompt must not be charged for them.
+        ms = max(ms - self.decode_ms(decodes + first_token), _MIN_PREFILL_FRACTION * ms)
         bucket = max(_SMALLEST_BUCKET, 1 << (context - 1).bit_length())
         weight = min(1.0, prefill_tokens / _FULL_WEIGHT_TOKENS)
         self._add_sample(self.mixed_prefill if decodes else self.prefill, bucket, ms / prefill_tokens, weight)

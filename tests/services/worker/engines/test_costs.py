@@ -37,6 +37,12 @@ def test_prefill_plus_one_decode_step_predicts_the_first_token(
         assert costs.prefill_ms(0, length) + costs.decode_ms(1) == pytest.approx(actual_ms, rel=tolerance)
 
 
+def test_a_prompt_is_not_charged_for_the_decode_beside_it(costs: StepCosts) -> None:
+    costs.record(60.0, decodes=1)
+    costs.record(60.0 + 2.0 * 48, decodes=1, prefill_tokens=48, context=2_000)
+    assert costs.backlog_ms(Backlog(1, waiting=[range(480)], prefill_budget=48)) == pytest.approx(10 * (60 + 2.0 * 48))
+
+
 def test_small_steps_move_the_estimate_less_than_large_ones(costs: StepCosts) -> None:
     for _ in range(8):
         costs.record(0.1 * 256, prefill_tokens=256, context=256)
