@@ -151,7 +151,7 @@ PEERS_vllm_engine := $(VLLM_CPU)
 BENCH_NAMES := $(or $(NAME),headline engines)
 UNKNOWN_BENCHMARKS := $(filter-out $(BENCHMARKS),$(BENCH_NAMES))
 
-bench: $(if $(UNKNOWN_BENCHMARKS),,setup $(foreach name,$(BENCH_NAMES),$(PEERS_$(name))))  ## Compare Segue with vLLM and llama.cpp (about 25 minutes), or run one benchmark (NAME=...).
+bench: $(if $(UNKNOWN_BENCHMARKS),,setup $(foreach name,$(BENCH_NAMES),$(PEERS_$(name))))  ## Compare Segue with vLLM and llama.cpp (about 35 minutes), or run one benchmark (NAME=...).
 	@$(if $(UNKNOWN_BENCHMARKS),echo "There is no benchmark named $(UNKNOWN_BENCHMARKS). Set NAME to one of: $(BENCHMARKS)" >&2; exit 1)
 	@for name in $(BENCH_NAMES); do $(BIN)/python -m benchmarks.$$name $(ARGS) || exit; done
 

@@ -269,7 +269,7 @@ def start(
 
 
 async def measure(system: str, number: int, conditions: Sequence[str], settings: Settings, results: Results) -> None:
-    """Start a system for the `number`th time, and add one run of each condition to `results`."""
+    """Start a system for the `number`th time, and run each condition once. The first run replaces saved ones."""
     folder = resolve(settings.model, default_cache(), lambda *_: None)
     progress(f"{SYSTEMS[system]}: starting")
     with log_file(f"headline-{system}-{number}") as sink:
@@ -279,20 +279,22 @@ async def measure(system: str, number: int, conditions: Sequence[str], settings:
             for condition in conditions:
                 progress(f"{SYSTEMS[system]}: {condition}")
                 summary = await workload.measure(condition)
-                results.setdefault(system, {}).setdefault(condition, []).append(summary)
+                saved = results.setdefault(system, {})
+                saved[condition] = [*saved[condition], summary] if number > 1 else [summary]
                 save_report("headline", {"settings": asdict(settings), "systems": results})
                 progress(table_row(system, condition, results))
 
 
 def median(runs: Sequence[Summary], name: str) -> float:
-    return spread(run[name] for run in runs)["median"]
+    return float(statistics.median(run[name] for run in runs))
 
 
 def table_row(system: str, condition: str, results: Results) -> str:
     runs, baseline = results[system][condition], results.get(BASELINE, {}).get(condition)
 
     def cell(name: str, style: str = ",.0f") -> str:
-        middle, low, high = (format(value, style) for value in spread(run[name] for run in runs).values())
+        values = [run[name] for run in runs]
+        middle, low, high = (format(value, style) for value in (median(runs, name), min(values), max(values)))
         return middle if low == high else f"{middle} ({low}–{high})"
 
     versus = ""
@@ -346,7 +348,8 @@ def show(settings: Settings, results: Results) -> None:
     title = (
         f"Follow-up turns about {settings.document_tokens:,}-token documents: "
         f"{served_name(settings.model).rpartition('/')[2]} in fp32 on two CPU workers\n"
-        f"Each worker has {settings.kv_cache_bytes} of KV cache. Segue adds RAM, SSD and S3, and LMCache adds RAM."
+        f"Each worker has {settings.kv_cache_bytes} of KV cache. Segue adds RAM, SSD and S3, and LMCache adds RAM.\n"
+        f"The steady bars show the median and the range of {settings.steady_runs} runs."
     )
     plot("headline", title, [SYSTEMS[system] for system in SYSTEMS if system in results], rows, share_rows=True)
 
@@ -357,13 +360,13 @@ def main() -> None:
     settings, args = parse_flags(parser, Settings, SYSTEMS)
     conditions = [condition for condition in CONDITIONS if condition in args.conditions]
     results, failed = earlier_systems("headline", asdict(settings)), set[str]()
-    for system, condition in itertools.product(args.systems, conditions):
-        results.get(system, {}).pop(condition, None)
     passes = [conditions, *[["steady"]] * (settings.steady_runs - 1)] if "steady" in conditions else [conditions]
 
     async def measure_all() -> None:
         for number, selected in enumerate(passes, start=1):
             for system in args.systems[:: 1 if number % 2 else -1]:
+                if system in failed:
+                    continue
                 try:
                     await measure(system, number, selected, settings, results)
                 except Exception:
