@@ -172,7 +172,7 @@ class WorkerSettings(ServiceSettings):
         300.0,
         ge=0,
         le=600_000,
-        description="Abandon a restore that is this many ms (at least 10% of prefill) behind prediction and prefill",
+        description="Milliseconds that a restore may lag both its prediction and prefill; at least 10% of prefill",
     )
 
     echo_prefill_ms: Annotated[float, TEST_ONLY] = Field(

@@ -325,7 +325,7 @@ async def test_a_stream_that_its_client_cancels_is_closed_without_an_error(caplo
             running.cancel()
             await asyncio.wait_for(closed.get(), 60)
         await server.stop(1)
-    assert [record for record in caplog.records if record.levelname == "ERROR" and record.name != "asyncio"] == []
+    assert all(map(is_stale_grpc_event, caplog.messages))
 
 
 async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -6,7 +6,8 @@ could resume. That test alone would end healthy restores: chunks are fetched con
 model with sliding windows can resume only near the end.
 
 Restoring, and then prefilling whatever was not restored, therefore takes at most the prediction and the slack longer
-than prefilling everything.
+than prefilling everything. Time spent on earlier plans counts against the slack, and a source that has never been
+measured is predicted to take no time.
 
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """

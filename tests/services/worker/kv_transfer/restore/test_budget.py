@@ -1,4 +1,4 @@
-"""A healthy restore is never abandoned, and a failing one wastes at most its predicted time and the slack."""
+"""A slow or failing restore wastes at most its predicted time and the slack."""
 
 import pytest
 from hypothesis import given
