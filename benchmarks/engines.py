@@ -69,7 +69,8 @@ class Settings:
     output_tokens: int = 48
     # The peers' default steps are larger, which lengthens their token gaps beside a prefill.
     peer_batch_tokens: int = 512
-    vllm_args: str = ""
+    # Compiling takes two minutes and a C++ compiler, and makes vLLM decode about half again as fast.
+    vllm_args: str = "--no-enforce-eager"
     # Without flash attention, llama.cpp decodes faster at long context, but prefills many times slower.
     llama_args: str = "--flash-attn on --cache-ram 0"
 

@@ -66,6 +66,7 @@ class Settings:
     threads: int = 1
     kv_cache_bytes: str = "256MiB"  # 5,800 tokens of SmolLM2-135M, so one worker can hold the four conversations.
     lmcache_gib: float = 2.0
+    vllm_args: str = ""  # For all three systems that run vLLM, which is eager unless these say --no-enforce-eager.
     clients: int = 2
     document_tokens: int = 1_000
     question_tokens: int = 16
@@ -261,7 +262,7 @@ def start(
     }
     if system != "segue":
         # These are the native engine's defaults.
-        worker = vllm_settings() | worker | {"lanes": "8", "max_num_batched_tokens": "512"}
+        worker = vllm_settings(settings.vllm_args) | worker | {"lanes": "8", "max_num_batched_tokens": "512"}
     if system.startswith("segue"):
         return segue_fleet(settings.model, worker, sink)
     lmcache_gib = settings.lmcache_gib if system == "vllm-lmcache" else 0
