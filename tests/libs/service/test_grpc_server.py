@@ -93,6 +93,16 @@ async def served(transport: Transport | None = None) -> AsyncIterator[GrpcServer
         await server.stop(0)
 
 
+async def start_with_one_method(service: str, method: str, handler: Any) -> GrpcServer:
+    def register_method(_servicer: object, server: grpc.aio.Server) -> None:
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, {method: handler}),))
+
+    server = GrpcServer("127.0.0.1:0", Transport())
+    server.add(None, register_method, service)
+    await server.start()
+    return server
+
+
 @asynccontextmanager
 async def connected(transport: Transport | None = None) -> AsyncIterator[grpc.aio.Channel]:
     async with served(transport) as server, open_channel(server.target, transport or Transport()) as channel:
@@ -310,13 +320,7 @@ async def test_a_stream_that_its_client_cancels_is_closed_without_an_error(caplo
         finally:
             closed.put_nowait(None)
 
-    def register_endless(_servicer: object, server: grpc.aio.Server) -> None:
-        handlers = {"Generator": grpc.unary_stream_rpc_method_handler(endless)}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Endless", handlers),))
-
-    server = GrpcServer("127.0.0.1:0", Transport())
-    server.add(None, register_endless, "test.Endless")
-    await server.start()
+    server = await start_with_one_method("test.Endless", "Generator", grpc.unary_stream_rpc_method_handler(endless))
     async with open_channel(server.target, Transport()) as channel:
         # Whether the server first notices the cancellation or a failed write varies from call to call.
         for _ in range(50):
@@ -341,13 +345,7 @@ async def test_error_after_client_cancellation_is_not_logged(caplog: pytest.LogC
             exited.set()
         return request
 
-    def register_stubborn(_servicer: object, server: grpc.aio.Server) -> None:
-        handlers = {"Unary": grpc.unary_unary_rpc_method_handler(stubborn)}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Stubborn", handlers),))
-
-    server = GrpcServer("127.0.0.1:0", Transport())
-    server.add(None, register_stubborn, "test.Stubborn")
-    await server.start()
+    server = await start_with_one_method("test.Stubborn", "Unary", grpc.unary_unary_rpc_method_handler(stubborn))
     async with open_channel(server.target, Transport()) as channel:
         running = channel.unary_unary("/test.Stubborn/Unary")(b"")
         await asyncio.wait_for(entered.wait(), 60)
