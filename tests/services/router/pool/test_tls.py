@@ -41,8 +41,7 @@ async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> 
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")
         for worker in harness.workers:
             assert len(worker.tunnels) == 2
-        streams = [await harness.ingress.submit(request(8, 3)) for _ in range(8)]
-        await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 8, "all offered")
+        streams = await harness.offer_to_each_worker(4, max_tokens=3)
         for worker in harness.workers:
             assert {job.route.tunnel_id for job in worker.jobs} == {tunnel.tunnel_id for tunnel in worker.tunnels}
             for job in worker.jobs:

@@ -191,18 +191,16 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
     async with running(None, None, **SETTINGS) as harness:
         await wait_connected(harness)
         first, second = harness.workers
-        streams = [await harness.ingress.submit(request(8, 4)) for _ in range(8)]
-        await eventually(lambda: sum(len(worker.jobs) for worker in harness.workers) == 8, "all offered")
+        streams = await harness.offer_to_each_worker(4, max_tokens=4)
         for job in (*first.jobs, *second.jobs):
             job.accept()
             job.delta(1)
         for stream in streams:
             await stream.until(1)
         draining_jobs = list(first.jobs)
-        assert draining_jobs and second.jobs
         response = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
         assert (response.endpoints, response.routes) == (1, len(draining_jobs))
-        late = [await harness.ingress.submit(request(8, 1)) for _ in range(6)]
+        late = [await harness.ingress.submit(request(8, 1, preferred_worker="w0")) for _ in range(6)]
         await eventually(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
         assert first.jobs == draining_jobs
         reported = {view.worker: view for view in (await harness.pool()).endpoints}
