@@ -1,8 +1,9 @@
 """Find free loopback ports for servers whose address must be known before they start.
 
 Ports are chosen at random from below the ephemeral range (32768 and up on Linux, 16000 and up on gVisor), so an
-outgoing connection cannot take one before its server binds it. Two processes can still choose the same port, and the
-second server then fails to start. A server that can listen on port 0 should do that instead.
+outgoing connection cannot take one before its server binds it. Each process takes its ports from blocks that it has
+reserved, so two clusters that start together never choose the same one. An unrelated program can still take a port in
+the meantime, so a server that can listen on port 0 should do that instead.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import socket
 from contextlib import suppress
 
 _PORT_RANGE = range(2_000, 16_000)
-_MAX_ATTEMPTS = 4_000
-_allocated: set[int] = set()
-"""Ports that this process has handed out. They are never reused, because their servers may not have started yet."""
+_BLOCK_SIZE = 100
+_reservations: list[socket.socket] = []
+_unused: list[int] = []
+"""Reserved ports that have not been handed out. None is reused, because its server may be starting or restarting."""
 
 
 class NoFreePortError(RuntimeError):
@@ -41,17 +43,36 @@ def free_ports(count: int) -> list[int]:
         NoFreePortError: If there are not enough.
     """
     ports: list[int] = []
-    for _ in range(_MAX_ATTEMPTS):
-        if len(ports) == count:
-            return ports
-        port = random.choice(_PORT_RANGE)  # noqa: S311 - ports are not secret
-        if port in _allocated:
-            continue
+    while len(ports) < count:
+        if not _unused:
+            _unused.extend(_reserve_block())
+        if not _unused:
+            raise NoFreePortError(count)
+        port = _unused.pop()
         with suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
             ports.append(port)
-            _allocated.add(port)
-    raise NoFreePortError(count)
+    return ports
+
+
+def _reserve_block() -> list[int]:
+    """Reserve a block until this process exits, and return its ports in random order, or none if all are reserved.
+
+    The lock is a UDP socket on the block's first port. It does not hinder a TCP server on that port, it works across
+    users, and the kernel releases it even after kill -9.
+    """
+    starts = _PORT_RANGE[::_BLOCK_SIZE]
+    for start in random.sample(starts, len(starts)):
+        lock = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            lock.bind(("127.0.0.1", start))
+        except OSError:
+            lock.close()
+            continue
+        _reservations.append(lock)
+        # In order, the first would be a round number such as 8000, which other servers are likely to want.
+        return random.sample(range(start, start + _BLOCK_SIZE), _BLOCK_SIZE)
+    return []
 
 
 def port_is_free(port: int) -> bool:

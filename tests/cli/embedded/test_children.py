@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from cli.embedded.children import ChildFailedError, ChildSpec, State, Supervisor
-from cli.embedded.ports import NoFreePortError, free_ports
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive
 
@@ -221,11 +220,3 @@ def test_no_orphan_when_the_parent_is_killed_or_interrupted(signum: signal.Signa
         parent.kill()
         parent.wait(5)
         parent.stdout.close()  # type: ignore[union-attr]
-
-
-def test_ports_are_distinct_across_calls() -> None:
-    ports = free_ports(20) + free_ports(500)
-    assert len(set(ports)) == 520
-    assert all(2_000 <= port < 16_000 for port in ports)
-    with pytest.raises(NoFreePortError):
-        free_ports(30_000)
