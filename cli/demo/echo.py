@@ -16,8 +16,11 @@ from cli.demo.report import Report
 from cli.demo.scenario import Narrator, demo_text, stream_through_kill
 from cli.embedded.cluster import Cluster
 
-ECHO_WORKER_SETTINGS = {"max_requests": "4"}
-"""Workers accept so few requests at a time that they have to decline part of the burst."""
+ECHO_WORKER_SETTINGS = {"max_requests": "4", "echo_decode_ms": "25"}
+"""Workers accept so few requests at a time that they have to decline part of the burst.
+
+They decode slowly enough that, even on a busy machine, the burst's requests overlap and a stream outlasts the kill.
+"""
 _BURST_REQUESTS = 24
 _REPLY_TOKENS = 24
 
