@@ -293,7 +293,13 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
         tiers = {Tier.RAM: {"ram_bytes": kv.bytes}, Tier.SSD: {"chunk_dir": scratch / "ssd"}, Tier.OBJECT: {}}
         workers = {
             tier: await stack.enter_async_context(
-                serve(ModelWorker, WorkerSettings(**common | options), ModellessEngine(kv), stores=True)
+                serve(
+                    ModelWorker,
+                    WorkerSettings(**common | options),
+                    ModellessEngine(kv),
+                    stores=True,
+                    measure_costs=True,
+                )
             )
             for tier, options in tiers.items()
         }

@@ -15,6 +15,8 @@ from tests.e2e.support import print_log, random_prompt, wait_for_pool
 from tests.support.deployment import deploy
 
 STREAMS, MAX_TOKENS = 12, 300
+SLOW_DECODE = {"echo_decode_ms": "20"}
+"""Streams must outlast the kill, even if their tokens reach the client late."""
 
 
 def covers_both_families(pool: pool_pb2.PoolStatus) -> bool:
@@ -24,7 +26,10 @@ def covers_both_families(pool: pool_pb2.PoolStatus) -> bool:
 
 @pytest.mark.slow
 async def test_lost_family_is_reported_and_refilled_and_alters_no_stream() -> None:
-    async with deploy(engine="echo", workers=1, sink=print_log) as deployment, Supervisor(print_log) as supervisor:
+    async with (
+        deploy(engine="echo", workers=1, worker_settings=SLOW_DECODE, sink=print_log) as deployment,
+        Supervisor(print_log) as supervisor,
+    ):
         port, metrics_port = free_ports(2)
         settings = {
             "worker_id": "ipv6-worker",
@@ -33,7 +38,7 @@ async def test_lost_family_is_reported_and_refilled_and_alters_no_stream() -> No
             "catalog": deployment.cluster.catalog_target,
         }
         address = ServiceAddress(f"[::1]:{port}", f"127.0.0.1:{metrics_port}")
-        spec = service_spec("worker", address, settings, restart=False)
+        spec = service_spec("worker", address, settings | SLOW_DECODE, restart=False)
         ipv6_worker = await supervisor.start(spec)
         (cell,) = (await wait_for_pool(deployment, covers_both_families)).cells
         await deployment.admin.wait_for_worker("ipv6-worker")

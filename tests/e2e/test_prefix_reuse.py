@@ -10,7 +10,7 @@ import pytest
 
 from cli.embedded.models import DEMO_MODEL
 from tests.e2e.support import PAGE_SIZE
-from tests.support.deployment import RELAXED_WORKER_SETTINGS, Deployment, deploy
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,8 @@ PROMPT = ([25520, 10803, 1993] + [30, 378, 17662, 2216, 281, 284, 260, 17662, 39
 
 @pytest.fixture(scope="module")
 async def chat_cluster() -> AsyncIterator[Deployment]:
-    async with deploy(DEMO_MODEL, workers=2, threads=1, worker_settings=RELAXED_WORKER_SETTINGS) as deployment:
+    settings = {"worker_settings": RELAXED_WORKER_SETTINGS, "router_settings": RELAXED_ROUTER_SETTINGS}
+    async with deploy(DEMO_MODEL, workers=2, threads=1, **settings) as deployment:
         yield deployment
 
 

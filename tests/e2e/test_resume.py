@@ -12,7 +12,7 @@ from cli.exactness import ReferenceModel
 from libs.contracts.segue.v1 import catalog_pb2
 from tests.e2e.support import deploy_tiny, print_log, random_prompt, recorded_attempts
 from tests.e2e.workload import run_workload
-from tests.support.deployment import Deployment, deploy
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.router_client import NotCompletedError, Tenant, generate
 from tests.support.streams import record_stream
 
@@ -67,9 +67,16 @@ async def test_streams_resume_through_another_router(reference: ReferenceModel, 
 async def test_prompt_that_crashes_two_workers_is_quarantined(soak: bool) -> None:
     """Without the quarantine, resuming this request would take down every worker in turn."""
     prefix, trigger, fields = random_prompt(300, seed=55), [401, 17, 402, 18, 403], {"max_tokens": 8}
-    settings = {"crash_on": ",".join(map(str, trigger)), "kv_cache_bytes": "64MiB"}
+    # The prefill is slow so that the acceptance is sent before the crash, which would otherwise count only half.
+    settings = {"crash_on": ",".join(map(str, trigger)), "kv_cache_bytes": "64MiB", "echo_prefill_ms": "5"}
     async with deploy(
-        "tiny", engine="native" if soak else "echo", workers=3, worker_settings=settings, restart=False, sink=print_log
+        "tiny",
+        engine="native" if soak else "echo",
+        workers=3,
+        worker_settings=settings,
+        router_settings=RELAXED_ROUTER_SETTINGS,
+        restart=False,
+        sink=print_log,
     ) as deployment:
         failed = await record_stream(deployment, prefix + trigger, fields)
         assert failed.status == 500 and failed.request_id and failed.request_id in failed.errors[0]

@@ -119,3 +119,13 @@ async def list_endpoints(catalog: Process) -> dict[str, catalog_pb2.Endpoint]:
         stub = catalog_pb2_grpc.CatalogStub(channel)
         snapshot = await stub.WatchEndpoints(catalog_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S).read()
     return {endpoint.worker: endpoint for endpoint in snapshot.endpoints}
+
+
+async def wait_for_endpoint(catalog: Process, worker_id: str, min_epoch: int = 0) -> catalog_pb2.Endpoint:
+    """Return a worker's endpoint. The map follows etcd's watch, so it can lag behind a completed registration."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            endpoint = (await list_endpoints(catalog)).get(worker_id)
+            if endpoint is not None and endpoint.epoch >= min_epoch:
+                return endpoint
+            await asyncio.sleep(0.02)

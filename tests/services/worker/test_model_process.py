@@ -19,7 +19,7 @@ from tests.services.worker.harness import (
     generate_request,
     until,
 )
-from tests.services.worker.processes import Process, list_endpoints, worker_process
+from tests.services.worker.processes import Process, wait_for_endpoint, worker_process
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.random_models import write_random_model
 
@@ -66,7 +66,7 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
     }
     first = await launch(worker_process(catalog, chunk_dir=str(tmp_path / "first"), **settings))
     second = await launch(worker_process(catalog, chunk_dir=str(tmp_path / "second"), **settings))
-    (fingerprint,) = (await list_endpoints(catalog))[first.settings["worker_id"]].models
+    (fingerprint,) = (await wait_for_endpoint(catalog, first.settings["worker_id"])).models
 
     answer, usage = await generate(first, PROMPT)
     assert (usage.cached_tokens, usage.computed_tokens) == (0, 700)

@@ -20,14 +20,14 @@ from tests.services.worker.harness import (
     TIMEOUT_S,
     generate_request,
 )
-from tests.services.worker.processes import Process, list_endpoints, worker_process
+from tests.services.worker.processes import Process, list_endpoints, wait_for_endpoint, worker_process
 from tests.support.paths import REPO_ROOT
 
 
 async def test_a_worker_registers_serves_and_deregisters_on_sigterm(catalog: Process, launch) -> None:
     worker = await launch(worker_process(catalog, served_model_name="parrot"))
     worker_id = worker.settings["worker_id"]
-    endpoint = (await list_endpoints(catalog))[worker_id]
+    endpoint = await wait_for_endpoint(catalog, worker_id)
     assert endpoint.address == worker.target
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
@@ -55,7 +55,7 @@ async def test_a_drained_worker_is_unready_and_keeps_running(catalog: Process, l
 @pytest.mark.slow
 async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(catalog: Process, launch) -> None:
     worker = await launch(worker_process(catalog, worker_id="crashing", crash_on="7,8,9"))
-    first_epoch = (await list_endpoints(catalog))["crashing"].epoch
+    first_epoch = (await wait_for_endpoint(catalog, "crashing")).epoch
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         harmless = [response async for response in stub.Generate(generate_request([7, 8, 1, 9]))]
@@ -67,7 +67,7 @@ async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(catalog:
     assert await worker.exit_code() == -signal.SIGKILL
     assert "test hook" in worker.output
     await launch(worker)
-    assert (await list_endpoints(catalog))["crashing"].epoch > first_epoch
+    await wait_for_endpoint(catalog, "crashing", min_epoch=first_epoch + 1)
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from tests.services.worker.harness import (
     TIMEOUT_S,
     until,
 )
-from tests.services.worker.processes import Process, catalog_process, list_endpoints
+from tests.services.worker.processes import Process, catalog_process, wait_for_endpoint
 
 MODEL = echo_model("echo", 100, 100)
 
@@ -44,7 +44,7 @@ async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_settings: dic
         await launch(catalog)
         await until(lambda: registration.registered)
         assert registration.reregistrations >= 1
-        assert (await list_endpoints(catalog))["survivor"].epoch == epoch
+        assert (await wait_for_endpoint(catalog, "survivor")).epoch == epoch
         await registration.deregister()
         assert not registration.registered
 

@@ -43,6 +43,7 @@ from services.worker.server import SERVICE
 from services.worker.settings import WorkerSettings
 from services.worker.worker import Worker
 from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
+from tests.services.worker.kv_transfer.support.harness import fix_tier_order
 from tests.support.engines import DEVICE
 
 TIMEOUT_S = 600.0
@@ -202,9 +203,17 @@ async def run_worker(
 
 @asynccontextmanager
 async def serve(
-    worker_class: type[ModelWorker], settings: WorkerSettings, engine: Engine, stores: bool
+    worker_class: type[ModelWorker],
+    settings: WorkerSettings,
+    engine: Engine,
+    stores: bool,
+    *,
+    measure_costs: bool = False,
 ) -> AsyncIterator[ModelWorker]:
-    """Run a worker around an engine. With `stores`, it uses the catalog and the object store in its settings."""
+    """Run a worker around an engine. With `stores`, it uses the catalog and the object store in its settings.
+
+    The tiers report fixed read costs unless `measure_costs` is set.
+    """
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
         storage, registration = NullStorage(engine), FakeRegistration()
@@ -218,6 +227,8 @@ async def serve(
                 prefill=engine.prefill_costs,
                 open_peer=partial(open_channel, transport=Transport()),
             )
+            if not measure_costs:
+                fix_tier_order(storage)
         worker = await stack.enter_async_context(worker_class(settings, engine, storage, registration))
         worker.catalog = catalog_pb2_grpc.CatalogStub(channel)
         server = GrpcServer("127.0.0.1:0", Transport())

@@ -197,9 +197,14 @@ async def open_worker(
         settings, engine=engine, layout=model.layout, catalog=channel, prefill=prefill.copy, open_peer=connect
     )
     if not measure_costs:
-        for tier, meter in storage.tiers.meters().items():
-            fix_latency(meter, _FIXED_LATENCY_MS[tier])
+        fix_tier_order(storage)
     return StorageWorker(model, engine, storage, channel, folder)
+
+
+def fix_tier_order(storage: Storage) -> None:
+    """Make nearer tiers cheaper. With measured costs, one slow probe could put RAM behind SSD."""
+    for tier, meter in storage.tiers.meters().items():
+        fix_latency(meter, _FIXED_LATENCY_MS[tier])
 
 
 def fix_latency(meter: CostMeter, latency_ms: float) -> None:
