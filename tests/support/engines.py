@@ -22,10 +22,13 @@ SLOW_GPU_PREFILL = {"lanes": "1", "max_num_batched_tokens": "4"} if DEVICE == "c
 """Worker settings under which a restore beats prefill, although a GPU runs small models faster than a disk reads."""
 
 
-def vllm_settings(arguments: str = "") -> dict[str, str]:
-    """Return the worker settings for a small vLLM engine, with further vLLM `arguments`."""
-    # Compiling takes minutes on a CPU. On a GPU, CUDA graphs are part of what the tests must cover.
-    eager = "--enforce-eager" if DEVICE == "cpu" else ""
+def vllm_settings(arguments: str = "", *, compiled: bool = False) -> dict[str, str]:
+    """Return the worker settings for a small vLLM engine, with further vLLM `arguments`.
+
+    On a CPU the model runs eagerly unless `compiled` is set, because compiling takes minutes. On a GPU it is always
+    compiled, because the tests must cover CUDA graphs.
+    """
+    eager = "--enforce-eager" if DEVICE == "cpu" and not compiled else ""
     return {
         "engine": "vllm",
         "vllm_python": VLLM_PYTHON,

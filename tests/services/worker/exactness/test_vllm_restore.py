@@ -57,10 +57,13 @@ class Case:
     config: dict[str, Any] = field(default_factory=dict)
     ranks: int = 1
     int8: bool = False
+    compiled: bool = False
 
 
 CASES = {
     "smollm2": Case({"full-kv3-d64-float32": 1}),
+    # vLLM compiles by default. The reference still runs eagerly.
+    "smollm2-compiled": Case({"full-kv3-d64-float32": 1}, compiled=True),
     "sliding-window": Case(
         {"w300-kv2-d32-float32": 3, "full-kv2-d32-float32": 1},
         {
@@ -174,10 +177,14 @@ async def workers(case, model, catalog, s3_settings, tmp_path_factory) -> AsyncI
     """The two workers, by their local tier."""
     scratch = tmp_path_factory.mktemp("workers")
     moved = shutil.copytree(model, scratch / "moved", copy_function=os.symlink)
-    common = DEFAULT_SETTINGS | s3_settings | vllm_settings(f"--tensor-parallel-size {case.ranks}")
+    common = (
+        DEFAULT_SETTINGS | s3_settings | vllm_settings(f"--tensor-parallel-size {case.ranks}", compiled=case.compiled)
+    )
     common |= {"catalog": catalog.target, "max_context": MAX_CONTEXT, "max_num_batched_tokens": 256, "lanes": 4}
     common |= {"kv_cache_bytes": CACHE_BYTES, "gpu_memory_utilization": GPU_SHARE}
     async with AsyncExitStack() as stack:
+        if case.compiled:
+            stack.enter_context(pytest.MonkeyPatch.context()).setenv("VLLM_CACHE_ROOT", str(scratch / "cache"))
 
         async def start(**overrides: Any) -> VllmWorker:
             settings = WorkerSettings(**common | overrides)
@@ -187,6 +194,9 @@ async def workers(case, model, catalog, s3_settings, tmp_path_factory) -> AsyncI
         async with asyncio.TaskGroup() as tasks:
             with_ssd = tasks.create_task(start(model=str(model), chunk_dir=scratch / "chunks"))
             with_ram = tasks.create_task(start(model=str(moved), ram_bytes="256MiB"))
+        if case.compiled:
+            graphs = (scratch / "cache/torch_compile_cache").rglob("*")
+            assert any(path.is_file() for path in graphs), "vLLM did not compile the model"
         yield {Tier.SSD: with_ssd.result(), Tier.RAM: with_ram.result()}
 
 
