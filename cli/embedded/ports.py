@@ -8,6 +8,7 @@ the meantime, so a server that can listen on port 0 should do that instead.
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 from contextlib import suppress
@@ -16,7 +17,8 @@ _PORT_RANGE = range(2_000, 16_000)
 _BLOCK_SIZE = 100
 _reservations: list[socket.socket] = []
 _unused: list[int] = []
-"""Reserved ports that have not been handed out. None is reused, because its server may be starting or restarting."""
+"""Reserved ports that have not been handed out. A port never returns to this list, because its server may restart."""
+os.register_at_fork(after_in_child=_unused.clear)
 
 
 class NoFreePortError(RuntimeError):
@@ -70,7 +72,7 @@ def _reserve_block() -> list[int]:
             lock.close()
             continue
         _reservations.append(lock)
-        # In order, the first would be a round number such as 8000, which other servers are likely to want.
+        # Shuffle, so that a round number such as 8000, which another server may want, is rarely handed out.
         return random.sample(range(start, start + _BLOCK_SIZE), _BLOCK_SIZE)
     return []
 

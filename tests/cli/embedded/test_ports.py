@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import subprocess
 import sys
@@ -10,7 +9,7 @@ import sys
 import pytest
 
 from cli.embedded import ports
-from cli.embedded.ports import NoFreePortError, free_ports
+from cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
 
 
@@ -20,18 +19,25 @@ def test_ports_are_distinct_across_calls() -> None:
     assert all(2_000 <= port < 16_000 for port in chosen)
 
 
-def test_ports_are_distinct_across_processes() -> None:
-    ours = free_ports(500)
-    program = "from cli.embedded.ports import free_ports; print(free_ports(500))"
-    theirs = json.loads(subprocess.check_output([sys.executable, "-c", program], cwd=REPO_ROOT, timeout=60))
-    assert len(theirs) == 500 and set(ours).isdisjoint(theirs)
+def run_python(program: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", f"import os; from cli.embedded import ports\n{program}"]
+    return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_a_port_in_use_is_skipped_and_running_out_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_process_gets_no_port_from_a_reserved_block() -> None:
+    (port,) = free_ports(1)
+    start = port - port % ports._BLOCK_SIZE
+    result = run_python(f"ports._PORT_RANGE = range({start}, {start + ports._BLOCK_SIZE}); ports.free_ports(1)")
+    assert "NoFreePortError: cannot find 1 free loopback ports" in result.stderr
+
+
+def test_a_forked_child_gets_other_ports_than_its_parent() -> None:
+    result = run_python("ports.free_ports(1); os.fork(); os.write(1, b'%d ' % ports.free_ports(1)[0])")
+    assert len(set(result.stdout.split())) == 2, result
+
+
+def test_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     free, taken = free_ports(2)
     monkeypatch.setattr(ports, "_unused", [free, taken])
-    monkeypatch.setattr(ports, "_reserve_block", list)
     with socket.create_server(("127.0.0.1", taken)):
         assert free_ports(1) == [free]
-        with pytest.raises(NoFreePortError):
-            free_ports(1)
