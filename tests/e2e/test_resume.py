@@ -67,7 +67,8 @@ async def test_streams_resume_through_another_router(reference: ReferenceModel, 
 async def test_prompt_that_crashes_two_workers_is_quarantined(soak: bool) -> None:
     """Without the quarantine, resuming this request would take down every worker in turn."""
     prefix, trigger, fields = random_prompt(300, seed=55), [401, 17, 402, 18, 403], {"max_tokens": 8}
-    # The prefill is slow so that the acceptance is sent before the crash, which would otherwise count only half.
+    # A slow prefill lets an echo worker send its acceptance first. The quarantine counts a crash with an unanswered
+    # offer as only half a crash (`UNANSWERED_LOSS_WEIGHT`).
     settings = {"crash_on": ",".join(map(str, trigger)), "kv_cache_bytes": "64MiB", "echo_prefill_ms": "5"}
     async with deploy(
         "tiny",

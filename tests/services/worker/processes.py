@@ -122,10 +122,14 @@ async def list_endpoints(catalog: Process) -> dict[str, catalog_pb2.Endpoint]:
 
 
 async def wait_for_endpoint(catalog: Process, worker_id: str, min_epoch: int = 0) -> catalog_pb2.Endpoint:
-    """Return a worker's endpoint. The map follows etcd's watch, so it can lag behind a completed registration."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            endpoint = (await list_endpoints(catalog)).get(worker_id)
-            if endpoint is not None and endpoint.epoch >= min_epoch:
-                return endpoint
-            await asyncio.sleep(0.02)
+    """Return a worker's endpoint once it is listed with at least `min_epoch`.
+
+    The map follows a watch on etcd, so it can lag behind a completed registration.
+    """
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        endpoints = await list_endpoints(catalog)
+        if worker_id in endpoints and endpoints[worker_id].epoch >= min_epoch:
+            return endpoints[worker_id]
+        assert time.monotonic() < deadline, f"{worker_id} is not listed with epoch {min_epoch} or later: {endpoints}"
+        await asyncio.sleep(0.02)

@@ -73,10 +73,11 @@ async def test_a_worker_killed_by_a_prompt_restarts_with_a_larger_epoch(catalog:
 @pytest.mark.slow
 async def test_a_duplicate_id_makes_the_older_process_exit(catalog: Process, launch) -> None:
     older = await launch(worker_process(catalog, worker_id="shared"))
+    epoch = (await wait_for_endpoint(catalog, "shared")).epoch
     newer = await launch(worker_process(catalog, worker_id="shared"))
     assert await older.exit_code() == 1
     assert "duplicate worker id 'shared'" in older.output
-    assert (await list_endpoints(catalog))["shared"].address == newer.target
+    assert (await wait_for_endpoint(catalog, "shared", min_epoch=epoch + 1)).address == newer.target
 
 
 def test_an_echo_worker_does_not_import_torch_or_the_s3_client() -> None:

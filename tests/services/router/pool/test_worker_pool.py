@@ -200,6 +200,7 @@ async def test_drain_and_resume_an_endpoint_under_load() -> None:
         draining_jobs = list(first.jobs)
         response = await harness.stub.DrainEndpoint(router_pb2.DrainEndpointRequest(worker="w0"), timeout=TIMEOUT_S)
         assert (response.endpoints, response.routes) == (1, len(draining_jobs))
+        # Even requests that prefer the drained worker go to the other.
         late = [await harness.ingress.submit(request(8, 1, preferred_worker="w0")) for _ in range(6)]
         await eventually(lambda: len(second.jobs) + len(draining_jobs) == 14, "all offered to the other")
         assert first.jobs == draining_jobs

@@ -16,7 +16,6 @@ from minio import Minio
 from libs.continuation import objects
 from libs.controller.catalog_facts import ChunkEntry
 from libs.controller.protocol import Tier
-from services.worker.kv_transfer.restore.budget import RestoreBudget
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 from tests.support.fault_proxy import FaultProxy
 
@@ -174,9 +173,7 @@ async def test_an_object_store_outage(fault: str, folder, stores, conversations,
         else:
             proxy.refuse = True
             proxy.reset()
-        # On a busy machine the store can measure so slow that the restore would be skipped before it meets the fault.
-        with patch.object(RestoreBudget, "allows", return_value=True):
-            assert await conversations.resume(worker) == set()
+        assert await conversations.resume(worker) == set()
         counts = worker.storage.counts.restore
         assert counts.unavailable + counts.too_slow + counts.corrupt > 0
         proxy.heal()

@@ -128,6 +128,10 @@ def case(request: pytest.FixtureRequest) -> Case:
     case = CASES[request.param]
     if DEVICE == "cuda" and (case.int8 or torch.cuda.device_count() < case.ranks):
         pytest.skip(f"unsupported here: needs {'int8 kernels for float32' if case.int8 else 'two GPUs'}")
+    if case.compiled and DEVICE == "cuda":
+        pytest.skip("on a GPU, all the other cases are compiled too")
+    if case.compiled and not shutil.which(os.environ.get("CXX", "g++")):
+        pytest.skip("unsupported here: needs a C++ compiler")
     return case
 
 
