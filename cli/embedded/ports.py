@@ -58,7 +58,9 @@ def free_ports(count: int) -> list[int]:
 
 
 def _reserve_block() -> list[int]:
-    """Reserve a block until this process exits, and return its ports in random order, or none if all are reserved.
+    """Reserve `_BLOCK_SIZE` consecutive ports until this process exits, and return them in random order.
+
+    The list is empty if every block is already reserved.
 
     The lock is a UDP socket on the block's first port. It does not hinder a TCP server on that port, it works across
     users, and the kernel releases it even after kill -9.

@@ -16,7 +16,7 @@ from tests.support.deployment import deploy
 
 STREAMS, MAX_TOKENS = 12, 300
 SLOW_DECODE = {"echo_decode_ms": "20"}
-"""Streams must outlast the kill, even if their tokens reach the client late."""
+"""Decode slowly, so that the IPv6 worker is still generating when the test kills it, even on a busy machine."""
 
 
 def covers_both_families(pool: pool_pb2.PoolStatus) -> bool:

@@ -1,9 +1,8 @@
-"""A port is handed out once, even before its server has bound it."""
+"""`free_ports` never returns a port twice, within a process or across processes, even while it is still unbound."""
 
 from __future__ import annotations
 
 import socket
-import subprocess
 import sys
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from cli.embedded import ports
 from cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
+from tests.support.processes import CommandResult, run_command
 
 
 def test_ports_are_distinct_across_calls() -> None:
@@ -19,20 +19,20 @@ def test_ports_are_distinct_across_calls() -> None:
     assert all(2_000 <= port < 16_000 for port in chosen)
 
 
-def run_python(program: str) -> subprocess.CompletedProcess[str]:
+async def run_python(program: str) -> CommandResult:
     command = [sys.executable, "-c", f"import os; from cli.embedded import ports\n{program}"]
-    return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, timeout=60, check=False)
+    return await run_command(command, 60, cwd=REPO_ROOT)
 
 
-def test_another_process_gets_no_port_from_a_reserved_block() -> None:
+async def test_another_process_gets_no_port_from_a_reserved_block() -> None:
     (port,) = free_ports(1)
     start = port - port % ports._BLOCK_SIZE
-    result = run_python(f"ports._PORT_RANGE = range({start}, {start + ports._BLOCK_SIZE}); ports.free_ports(1)")
+    result = await run_python(f"ports._PORT_RANGE = range({start}, {start + ports._BLOCK_SIZE}); ports.free_ports(1)")
     assert "NoFreePortError: cannot find 1 free loopback ports" in result.stderr
 
 
-def test_a_forked_child_gets_other_ports_than_its_parent() -> None:
-    result = run_python("ports.free_ports(1); os.fork(); os.write(1, b'%d ' % ports.free_ports(1)[0])")
+async def test_a_forked_child_gets_other_ports_than_its_parent() -> None:
+    result = await run_python("ports.free_ports(1); os.fork(); os.write(1, b'%d ' % ports.free_ports(1)[0])")
     assert len(set(result.stdout.split())) == 2, result
 
 

@@ -122,14 +122,17 @@ async def list_endpoints(catalog: Process) -> dict[str, catalog_pb2.Endpoint]:
 
 
 async def wait_for_endpoint(catalog: Process, worker_id: str, min_epoch: int = 0) -> catalog_pb2.Endpoint:
-    """Return a worker's endpoint once it is listed with at least `min_epoch`.
+    """Return a worker's endpoint once the catalog's endpoint map lists it with an epoch of at least `min_epoch`.
 
     The map follows a watch on etcd, so it can lag behind a completed registration.
     """
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        endpoints = await list_endpoints(catalog)
-        if worker_id in endpoints and endpoints[worker_id].epoch >= min_epoch:
-            return endpoints[worker_id]
-        assert time.monotonic() < deadline, f"{worker_id} is not listed with epoch {min_epoch} or later: {endpoints}"
-        await asyncio.sleep(0.02)
+    async with grpc.aio.insecure_channel(catalog.target) as channel:
+        stub = catalog_pb2_grpc.CatalogStub(channel)
+        maps = stub.WatchEndpoints(catalog_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S)
+        try:
+            while True:
+                for endpoint in (await maps.read()).endpoints:
+                    if endpoint.worker == worker_id and endpoint.epoch >= min_epoch:
+                        return endpoint
+        except grpc.aio.AioRpcError as error:
+            raise AssertionError(f"{worker_id} was not listed with epoch {min_epoch} or later") from error

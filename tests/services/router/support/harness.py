@@ -181,17 +181,17 @@ class Harness:
 
         await eventually(condition, f"heartbeats of {epochs}")
 
-    async def offer_to_each_worker(self, requests: int, max_tokens: int) -> list[Stream]:
-        """Submit `requests` requests per worker, and wait until each worker has received its offers.
+    async def offer_to_each_worker(self, per_worker: int, max_tokens: int) -> list[Stream]:
+        """Submit `per_worker` requests for each worker, and wait until the router has offered them all.
 
         Each request names its worker. Otherwise a hash of its id would choose among the idle workers, often unevenly.
         """
         streams = [
             await self.ingress.submit(request(max_tokens=max_tokens, preferred_worker=worker.name))
             for worker in self.workers
-            for _ in range(requests)
+            for _ in range(per_worker)
         ]
-        await eventually(lambda: all(len(worker.jobs) == requests for worker in self.workers), "all offered")
+        await eventually(lambda: all(len(worker.jobs) == per_worker for worker in self.workers), "all offered")
         return streams
 
     def expire_offer(self) -> None:

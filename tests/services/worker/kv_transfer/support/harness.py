@@ -202,7 +202,10 @@ async def open_worker(
 
 
 def fix_tier_order(storage: Storage) -> None:
-    """Make nearer tiers cheaper. With measured costs, one slow probe could put RAM behind SSD."""
+    """Give each storage tier a constant read cost, which rises from RAM to the object store.
+
+    A restore reads from the cheapest tier. With measured costs, one slow read at startup could rank SSD before RAM.
+    """
     for tier, meter in storage.tiers.meters().items():
         fix_latency(meter, _FIXED_LATENCY_MS[tier])
 
