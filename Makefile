@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
 BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.py))))
-VLLM_VERSION := $(shell sed -n 's/^VLLM_VERSION = "\(.*\)"/\1/p' services/worker/engines/vllm/host/protocol.py)
+VLLM_VERSION := $(shell sed -n 's/^VLLM_VERSION = "\(.*\)"/\1/p' services/worker/segue_worker/engines/vllm/host/protocol.py)
 HAS_GPU := nvidia-smi --list-gpus 2>/dev/null | grep -q '^GPU'
 
 ENGINE_ARGS := $(if $(ENGINE),--engine $(ENGINE))
@@ -202,7 +202,7 @@ format: setup  ## Format the Python code and the protos.
 	@$(BIN)/ruff format .
 	@$(BIN)/buf format --write
 
-protos: setup  ## Regenerate libs/contracts from the protos.
+protos: setup  ## Regenerate libs/segue/contracts from the protos.
 	@$(BIN)/python protos/generate.py
 
 docs: setup  ## Regenerate docs/settings.md from the settings classes.

@@ -2,5 +2,5 @@
 
 import os
 
-# Benchmarks start processes while gRPC channels are open. This must be set before gRPC loads; see cli/__init__.py.
+# Benchmarks start processes while gRPC channels are open. This must be set before gRPC loads; see `segue_cli`.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -16,15 +16,15 @@ from typing import Any
 import grpc
 
 from benchmarks.support.report import spread, write_report
-from cli.embedded.children import Supervisor
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from cli.embedded.services import ServiceAddress, service_spec
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import catalog_pb2_grpc
-from services.catalog.etcd.transaction import MAX_OPERATIONS, Put
-from services.catalog.facts.schema import encode_proto
-from services.catalog.parallel import batched, gather
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, Put
+from segue_catalog.facts.schema import encode_proto
+from segue_catalog.parallel import batched, gather
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id, make_tokens
 from tests.services.catalog.support.server import VOLUME, RunningCatalog, catalog_settings, running_catalog
 from tests.support.processes import resident_bytes

@@ -18,11 +18,11 @@ from unittest.mock import patch
 import numpy as np
 
 from benchmarks.support.report import spread, write_report
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from cli.embedded.models import DEMO_MODEL, default_cache
-from libs.continuation.chain import CHUNK_TOKENS
-from services.worker.models.source import resolve
+from segue.continuation.chain import CHUNK_TOKENS
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, load_once, run_worker
 from tests.services.worker.harness import until
 from tests.services.worker.processes import catalog_process

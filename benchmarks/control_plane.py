@@ -32,10 +32,10 @@ from urllib.parse import urlsplit
 import uvloop
 
 from benchmarks.support.report import spread, write_report
-from cli.demo.scenario import demo_text
-from cli.embedded.children import Child, Supervisor
-from cli.embedded.cluster import ClusterSpec, run_cluster
-from cli.embedded.services import ServiceAddress, service_spec
+from segue_cli.demo.scenario import demo_text
+from segue_cli.embedded.children import Child, Supervisor
+from segue_cli.embedded.cluster import ClusterSpec, run_cluster
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.support.otlp import otlp_receiver
 
 PROMPT_BYTES = 1_000

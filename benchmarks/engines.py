@@ -28,13 +28,13 @@ from benchmarks.support.plots import Bar, Panel, plot
 from benchmarks.support.report import commit, earlier_systems, progress, save_report, spread
 from benchmarks.support.servers import log_file, plain_vllm, segue_cluster, wait_for_checkpoints
 from benchmarks.support.streams import TIMEOUT_S, Client, decode_rate, http_client
-from cli.embedded.children import Child, Supervisor
-from cli.embedded.cluster import WorkerHandle
-from cli.embedded.models import DEMO_MODEL, default_cache, served_name
-from cli.embedded.polling import poll
-from cli.embedded.ports import free_ports
-from services.worker.models.source import resolve
-from services.worker.settings import WorkerSettings
+from segue_cli.embedded.children import Child, Supervisor
+from segue_cli.embedded.cluster import WorkerHandle
+from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.ports import free_ports
+from segue_worker.models.source import resolve
+from segue_worker.settings import WorkerSettings
 from tests.support.engines import vllm_settings
 from tests.support.prompts import PromptGenerator
 

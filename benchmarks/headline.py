@@ -31,10 +31,10 @@ from benchmarks.support.plots import Bar, Panel, plot
 from benchmarks.support.report import commit, earlier_systems, progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import Client, OnToken, Stream, http_client
-from cli.embedded.children import Sink
-from cli.embedded.models import DEMO_MODEL, default_cache, served_name
-from cli.embedded.polling import poll
-from services.worker.models.source import resolve
+from segue_cli.embedded.children import Sink
+from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.polling import poll
+from segue_worker.models.source import resolve
 from tests.support.engines import vllm_settings
 from tests.support.prompts import PromptGenerator
 

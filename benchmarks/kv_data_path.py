@@ -36,19 +36,19 @@ from minio import Minio
 
 from benchmarks.support.modelless_engine import ModellessEngine
 from benchmarks.support.report import spread, write_report
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from libs.chunks.tiers.object_store import MAX_RANGES
-from libs.chunks.tiers.ssd_files import drop_page_cache
-from libs.continuation.chain import CHUNK_TOKENS
-from libs.continuation.keys import ObjectKey, parse_key
-from libs.continuation.layout import LayerSpec, Layout
-from libs.controller.protocol import Tier
-from services.worker.engines.native.attention.kv_cache import KVCache
-from services.worker.engines.native.malloc import limit_arenas
-from services.worker.kv_transfer.settings import CACHE_THREADS
-from services.worker.kv_transfer.storage import storage_settings
-from services.worker.settings import WorkerSettings
+from segue.chunks.tiers.object_store import MAX_RANGES
+from segue.chunks.tiers.ssd_files import drop_page_cache
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.keys import ObjectKey, parse_key
+from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.protocol import Tier
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.malloc import limit_arenas
+from segue_worker.kv_transfer.settings import CACHE_THREADS
+from segue_worker.kv_transfer.storage import storage_settings
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
 from tests.services.worker.processes import catalog_process
 from tests.support.paths import REPO_ROOT

@@ -13,18 +13,18 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from benchmarks.support.report import spread, write_report
-from cli.sim.files import load
-from libs.controller.routing import calibration, planner
-from libs.controller.routing.bursts import BurstPolicy
-from libs.controller.routing.calibration import OverheadEstimator
-from libs.controller.routing.plan import TieBreak
-from libs.simulation.metrics import collect_metrics
-from libs.simulation.traces.cluster import ReplayConfig
-from libs.simulation.traces.comparison import Grid, warmup_requests
-from libs.simulation.traces.costs import ReportError, TierSet
-from libs.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from libs.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
-from libs.simulation.world import World
+from segue.controller.routing import calibration, planner
+from segue.controller.routing.bursts import BurstPolicy
+from segue.controller.routing.calibration import OverheadEstimator
+from segue.controller.routing.plan import TieBreak
+from segue.simulation.metrics import collect_metrics
+from segue.simulation.traces.cluster import ReplayConfig
+from segue.simulation.traces.comparison import Grid, warmup_requests
+from segue.simulation.traces.costs import ReportError, TierSet
+from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
+from segue.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
+from segue.simulation.world import World
+from segue_cli.sim.files import load
 
 CALIBRATION: dict[str, AbstractContextManager[object]] = {
     "complete": nullcontext(),

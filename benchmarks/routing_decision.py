@@ -12,10 +12,10 @@ import time
 from collections.abc import Sequence
 
 from benchmarks.support.report import spread, write_report
-from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
-from libs.controller.discovery import HeartbeatAccepted
-from libs.controller.protocol import (
+from segue.continuation import chain as chains
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.discovery import HeartbeatAccepted
+from segue.controller.protocol import (
     DecodeCost,
     GenerationRequest,
     Heartbeat,
@@ -26,9 +26,9 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.match import Variant, make_variant
-from libs.controller.routing.planner import plan_request
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.match import Variant, make_variant
+from segue.controller.routing.planner import plan_request
 
 CHUNKS = 64
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")

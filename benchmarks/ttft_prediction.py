@@ -12,7 +12,7 @@ import random
 from collections import defaultdict
 
 from benchmarks.support.report import spread, write_report
-from cli.demo.api_client import AttemptDetail
+from segue_cli.demo.api_client import AttemptDetail
 from tests.support.deployment import RELAXED_WORKER_SETTINGS, deploy
 
 

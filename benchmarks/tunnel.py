@@ -21,8 +21,8 @@ import grpc
 import uvloop
 
 from benchmarks.support.report import spread, write_report
-from libs.tunnel import Carrier, Handlers, Registry, Route, Side, Tunnel
-from libs.tunnel.grpc_carrier import Context, dial, serve_tunnel
+from segue.tunnel import Carrier, Handlers, Registry, Route, Side, Tunnel
+from segue.tunnel.grpc_carrier import Context, dial, serve_tunnel
 from tests.support.attach_server import SERVICE, attach_server
 
 PAYLOAD = b"x" * 100

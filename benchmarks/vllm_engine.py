@@ -22,13 +22,13 @@ from collections.abc import Callable, Mapping, Sequence
 from benchmarks.support.report import spread, write_report
 from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
 from benchmarks.support.streams import Client, Stream, decode_rate
-from cli.demo.admin_client import describe, read_metric
-from cli.embedded.children import Supervisor
-from cli.embedded.cluster import available_cores
-from cli.embedded.models import DEMO_MODEL
-from cli.embedded.ports import free_ports
-from libs.continuation.chain import CHUNK_TOKENS
-from services.worker.settings import WorkerSettings
+from segue.continuation.chain import CHUNK_TOKENS
+from segue_cli.demo.admin_client import describe, read_metric
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.cluster import available_cores
+from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.ports import free_ports
+from segue_worker.settings import WorkerSettings
 from tests.support.deployment import Deployment, deploy
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.prompts import PromptGenerator

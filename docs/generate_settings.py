@@ -6,11 +6,11 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from libs.service.settings import ServiceSettings, describe_default, is_secret, is_table, table_keys
-from services.catalog.settings import CatalogSettings
-from services.ingress.settings import IngressSettings
-from services.router.settings import RouterSettings
-from services.worker.settings import WorkerSettings
+from segue.service.settings import ServiceSettings, describe_default, is_secret, is_table, table_keys
+from segue_catalog.settings import CatalogSettings
+from segue_ingress.settings import IngressSettings
+from segue_router.settings import RouterSettings
+from segue_worker.settings import WorkerSettings
 
 OUTPUT = Path(__file__).with_name("settings.md")
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
 from k8s.rules import find_problems
+from segue_cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
 
 ROOT = Path(__file__).resolve().parent.parent
 _RENDER_TIMEOUT_S = 60.0

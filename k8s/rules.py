@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from libs.models.reference import HubModel
-from libs.service.settings import SERVICES, ServiceSettings, SettingsError, load
+from segue.models.reference import HubModel
+from segue.service.settings import SERVICES, ServiceSettings, SettingsError, load
 
 Object = dict[str, Any]
 Problems = Iterator[str]
@@ -273,7 +273,7 @@ def environment(
 
 def settings_of(service: str) -> type[ServiceSettings]:
     """Return the settings class that `services.<service>.settings` defines."""
-    module = importlib.import_module(f"services.{service}.settings")
+    module = importlib.import_module(f"segue_{service}.settings")
     return next(
         value
         for value in vars(module).values()

@@ -1,10 +1,11 @@
-"""Generate `libs/contracts` from the proto files. With `--check`, exit with 1 if it is out of date instead.
+"""Generate `libs/segue/contracts` from the proto files. With `--check`, exit with 1 if it is out of date instead.
 
-protoc writes `from segue.v1 import ...`, but the code lives under `libs.contracts`, so those imports are rewritten.
+protoc writes `from segue.v1 import ...`, but the code lives under `segue.contracts`, so those imports are rewritten.
 """
 
 import filecmp
 import re
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -14,12 +15,12 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTOS = ROOT / "protos"
-CONTRACTS = ROOT / "libs" / "contracts"
+CONTRACTS = ROOT / "libs" / "segue" / "contracts"
 IMPORT = re.compile(r"^from segue\.v1 import", re.MULTILINE)
 
 
-def generate(out: Path) -> None:
-    """Write the generated packages under `out`."""
+def generate(out: Path) -> Path:
+    """Run protoc in the empty folder `out`, and return the folder with the contents of `segue.contracts`."""
     files = sorted(str(path.relative_to(PROTOS)) for path in PROTOS.rglob("*.proto"))
     include = Path(grpc_tools.__file__).parent / "_proto"
     status = protoc.main(
@@ -36,9 +37,10 @@ def generate(out: Path) -> None:
     if status != 0:
         raise SystemExit(f"protoc failed with status {status}")
     for path in sorted([*out.rglob("*.py"), *out.rglob("*.pyi")]):
-        path.write_text(IMPORT.sub("from libs.contracts.segue.v1 import", path.read_text()))
-    for package in (out, out / "segue", out / "segue" / "v1"):
+        path.write_text(IMPORT.sub("from segue.contracts.v1 import", path.read_text()))
+    for package in (out / "segue", out / "segue" / "v1"):
         (package / "__init__.py").write_text("")
+    return out / "segue"
 
 
 def differing_files(fresh: Path, current: Path) -> list[str]:
@@ -55,17 +57,15 @@ def differing_files(fresh: Path, current: Path) -> list[str]:
 
 
 def main() -> int:
-    if "--check" in sys.argv[1:]:
-        with tempfile.TemporaryDirectory() as scratch:
-            generate(Path(scratch))
-            differing = differing_files(Path(scratch), CONTRACTS)
-        if differing:
-            print("These generated files are out of date; run `make protos`:", *differing, sep="\n  ")
-            return 1
-        return 0
-    CONTRACTS.mkdir(parents=True, exist_ok=True)
-    generate(CONTRACTS)
-    return 0
+    with tempfile.TemporaryDirectory() as scratch:
+        fresh = generate(Path(scratch))
+        if "--check" not in sys.argv[1:]:
+            shutil.rmtree(CONTRACTS, ignore_errors=True)
+            shutil.copytree(fresh, CONTRACTS)
+        differing = differing_files(fresh, CONTRACTS)
+    if differing:
+        print("These generated files are out of date; run `make protos`:", *differing, sep="\n  ")
+    return 1 if differing else 0
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ import pytest
 from hypothesis import settings
 
 if TYPE_CHECKING:
-    from cli.embedded.etcd import EtcdServer
-    from cli.embedded.minio import MinioServer
+    from segue_cli.embedded.etcd import EtcdServer
+    from segue_cli.embedded.minio import MinioServer
     from tests.support.servers import BackgroundSupervisor
 
 # Fixed examples keep the suite repeatable; `--hypothesis-profile=default` searches for new ones.
@@ -66,7 +66,7 @@ def background_servers() -> Iterator[BackgroundSupervisor]:
 @pytest.fixture(scope="session")
 def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> EtcdServer:
     """The shared etcd server."""
-    from cli.embedded.etcd import EtcdServer
+    from segue_cli.embedded.etcd import EtcdServer
 
     server = EtcdServer.in_dir(tmp_path_factory.mktemp("etcd"))
     background_servers.start(server.spec())
@@ -76,7 +76,7 @@ def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pyte
 @pytest.fixture(scope="session")
 def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> MinioServer:
     """The shared MinIO server. Its bucket already exists."""
-    from cli.embedded.minio import MinioServer
+    from segue_cli.embedded.minio import MinioServer
 
     server = MinioServer.in_dir(tmp_path_factory.mktemp("s3"))
     background_servers.start(server.spec())
@@ -100,5 +100,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def no_shutdown_watchdog() -> Iterator[None]:
     """A service that stops inside the test process would otherwise end that process a minute later."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("libs.service.lifecycle._exit_after", lambda _: None)
+        patch.setattr("segue.service.lifecycle._exit_after", lambda _: None)
         yield

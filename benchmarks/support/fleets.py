@@ -13,13 +13,13 @@ import httpx
 
 from benchmarks.support.servers import LMCACHE_PYTHON, lmcache_server, plain_vllm, segue_cluster, vllm_router
 from benchmarks.support.streams import Client
-from cli.demo.admin_client import AdminClient, describe, read_metric
-from cli.embedded.children import Child, Sink, Supervisor
-from cli.embedded.cluster import Cluster
-from cli.embedded.models import served_name
-from cli.embedded.polling import poll
-from cli.embedded.ports import free_ports
-from services.worker.settings import WorkerSettings
+from segue_cli.demo.admin_client import AdminClient, describe, read_metric
+from segue_cli.embedded.children import Child, Sink, Supervisor
+from segue_cli.embedded.cluster import Cluster
+from segue_cli.embedded.models import served_name
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.ports import free_ports
+from segue_worker.settings import WorkerSettings
 
 WORKERS = 2
 

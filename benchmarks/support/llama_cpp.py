@@ -12,9 +12,9 @@ import httpx
 
 from benchmarks.support.report import progress
 from benchmarks.support.servers import health_probe, server_spec
-from cli.embedded.binaries import Program, find
-from cli.embedded.children import ChildSpec
-from cli.embedded.state import user_cache
+from segue_cli.embedded.binaries import Program, find
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.state import user_cache
 
 # A copy on PATH is ignored, because it may be another version or a GPU build.
 _SERVER = Program("llama-server", "llama.cpp 9222 cpu_*", usable=lambda _path: False)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from libs.chunks.cost import CostMeter
-from libs.continuation.objects import ObjectView
-from libs.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost
-from libs.paging.tables import GroupPages
-from services.worker.engines.base import (
+from segue.chunks.cost import CostMeter
+from segue.continuation.objects import ObjectView
+from segue.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost
+from segue.paging.tables import GroupPages
+from segue_worker.engines.base import (
     EngineInfo,
     GroupKV,
     JobEnded,
@@ -18,11 +18,11 @@ from services.worker.engines.base import (
     TokensGenerated,
     catalog_groups,
 )
-from services.worker.engines.echo.model import echo_model
-from services.worker.engines.native.attention.kv_cache import KVCache
-from services.worker.engines.native.upload import Uploader
-from services.worker.engines.paged.engine import PagedEngine
-from services.worker.engines.paged.job import Job
+from segue_worker.engines.echo.model import echo_model
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.upload import Uploader
+from segue_worker.engines.paged.engine import PagedEngine
+from segue_worker.engines.paged.job import Job
 
 
 class ModellessEngine(PagedEngine):

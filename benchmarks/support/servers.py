@@ -13,12 +13,12 @@ from pathlib import Path
 import httpx
 
 from benchmarks.support.report import REPORTS
-from cli.demo.admin_client import describe
-from cli.embedded.children import ChildSpec, Probe, Sink
-from cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
-from cli.embedded.polling import poll
-from services.worker.engines.vllm.factory import host_environment, vllm_arguments
-from services.worker.settings import WorkerSettings
+from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.children import ChildSpec, Probe, Sink
+from segue_cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
+from segue_cli.embedded.polling import poll
+from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
+from segue_worker.settings import WorkerSettings
 from tests.support.engines import VLLM_BLOCK_SIZE
 from tests.support.paths import REPO_ROOT
 

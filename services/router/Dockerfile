@@ -11,7 +11,6 @@ RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['p
     && pip install -c requirements.lock -r requirements.txt
 COPY README.md LICENSE ./
 COPY libs libs
-COPY services/__init__.py services/__init__.py
 COPY services/router services/router
 RUN pip install --no-deps . && pip check
 
@@ -24,4 +23,4 @@ WORKDIR /tmp
 EXPOSE 7000 9100
 # Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE
-ENTRYPOINT ["python", "-m", "services.router"]
+ENTRYPOINT ["python", "-m", "segue_router"]

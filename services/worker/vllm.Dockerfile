@@ -13,7 +13,6 @@ RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['p
     && pip install -c requirements.lock -r requirements.txt
 COPY README.md LICENSE ./
 COPY libs libs
-COPY services/__init__.py services/__init__.py
 COPY services/worker services/worker
 RUN pip install --no-deps . && pip check
 
@@ -30,4 +29,4 @@ WORKDIR /tmp
 EXPOSE 7000 9100
 # Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE
-ENTRYPOINT ["/venv/bin/python", "-m", "services.worker"]
+ENTRYPOINT ["/venv/bin/python", "-m", "segue_worker"]

@@ -20,8 +20,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import TextIO
 
-from cli.embedded.cluster import ClusterSpec, EngineName
-from cli.exactness import reference_model
+from segue_cli.embedded.cluster import ClusterSpec, EngineName
+from segue_cli.exactness import reference_model
 from tests.chaos import checks
 from tests.chaos.cluster import ChaosCluster, run_chaos_cluster
 from tests.chaos.disks import can_mount, enter_mount_namespace

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from cli.demo.admin_client import AdminClient, describe
-from cli.embedded.polling import WaitTimeoutError, poll
+from segue_cli.demo.admin_client import AdminClient, describe
+from segue_cli.embedded.polling import WaitTimeoutError, poll
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.load import Load, Stream
 from tests.e2e.support import SEGUE, random_prompt

@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 import grpc.aio
 import httpx
 
-from cli.demo.admin_client import describe, is_routable
-from cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
-from cli.embedded.cluster import Cluster, ClusterSpec
-from cli.embedded.polling import poll
-from cli.embedded.services import ServiceAddress, service_spec
-from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
+from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue_cli.demo.admin_client import describe, is_routable
+from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
+from segue_cli.embedded.cluster import Cluster, ClusterSpec
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.chaos.disks import Disk, mounted_disk
 from tests.support.fault_proxy import FaultProxy
 from tests.support.paths import REPO_ROOT

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import httpx
 
-from cli.embedded.children import State
+from segue_cli.embedded.children import State
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream

@@ -17,8 +17,8 @@ from typing import Any
 
 import httpx
 
-from cli.embedded.children import Child, ChildFailedError
-from cli.exactness import Generation
+from segue_cli.embedded.children import Child, ChildFailedError
+from segue_cli.exactness import Generation
 from tests.chaos.cluster import ChaosCluster
 from tests.e2e.support import SAMPLED, random_prompt
 

@@ -1,6 +1,6 @@
 """The status line of `segue chat`."""
 
-from cli.chat import status_line
+from segue_cli.chat import status_line
 
 
 def test_resumed_answer_shows_each_attempt() -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cli.__main__ import app
-from cli.discovery import DiscoveryError, LocalCluster, announce, find_cluster, running_clusters
+from segue_cli.__main__ import app
+from segue_cli.discovery import DiscoveryError, LocalCluster, announce, find_cluster, running_clusters
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from cli.__main__ import app
-from services.worker.engines.vllm.host.protocol import VLLM_VERSION
+from segue_cli.__main__ import app
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
 from tests.support.paths import REPO_ROOT
 
 
@@ -93,7 +93,7 @@ def test_bad_engine_options_are_refused_before_anything_starts(command: str, fla
 def test_engine_options_reach_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     write_script("python", f"echo {VLLM_VERSION}+cu130")
     monkeypatch.setenv("SEGUE_WORKER_VLLM_PYTHON", "./python")
-    monkeypatch.setattr("cli.up.run", run := Mock(return_value=0))
+    monkeypatch.setattr("segue_cli.up.run", run := Mock(return_value=0))
     assert CliRunner().invoke(app, ["up", "--engine", "vllm", "--vllm-args", "--enforce-eager"]).exit_code == 0
     (spec,) = run.call_args.args
     assert (spec.engine, spec.workers) == ("vllm", 1)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.models import default_cache, prepare
-from cli.exactness import ReferenceModel, reference_model
+from segue_cli.embedded.models import default_cache, prepare
+from segue_cli.exactness import ReferenceModel, reference_model
 from tests.e2e.support import deploy_tiny
 from tests.support.deployment import Deployment
 

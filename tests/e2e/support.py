@@ -11,17 +11,17 @@ from typing import Any
 
 import grpc
 
-from cli.demo.api_client import Answer
-from cli.embedded.children import Sink
-from cli.embedded.polling import poll
-from libs.contracts.segue.v1 import catalog_pb2, pool_pb2, router_pb2
-from libs.service.access import Role
+from segue.contracts.v1 import catalog_pb2, pool_pb2, router_pb2
+from segue.service.access import Role
+from segue_cli.demo.api_client import Answer
+from segue_cli.embedded.children import Sink
+from segue_cli.embedded.polling import poll
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.processes import CommandResult, run_command
 
 TIMEOUT_S = 120.0
 PAGE_SIZE = 16
-SEGUE = (sys.executable, "-m", "cli")
+SEGUE = (sys.executable, "-m", "segue_cli")
 
 Sampling = Mapping[str, object]
 SAMPLED: Sampling = {"temperature": 0.75, "top_p": 0.875, "seed": 11}

@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
-from cli.embedded.children import Supervisor
-from cli.embedded.ports import free_ports
-from cli.embedded.services import ServiceAddress, service_spec
-from libs.contracts.segue.v1 import pool_pb2
+from segue.contracts.v1 import pool_pb2
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.ports import free_ports
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import print_log, random_prompt, wait_for_pool
 from tests.support.deployment import deploy
 

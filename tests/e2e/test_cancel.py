@@ -9,9 +9,9 @@ from contextlib import suppress
 import grpc
 import pytest
 
-from cli.demo.admin_client import read_metric
-from cli.embedded.polling import poll
-from libs.contracts.segue.v1 import router_pb2
+from segue.contracts.v1 import router_pb2
+from segue_cli.demo.admin_client import read_metric
+from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, random_prompt
 from tests.support.deployment import Deployment
 from tests.support.streams import RecordedStream, record_stream

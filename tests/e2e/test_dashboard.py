@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Locator, Page, async_playwright, expect
 
-from cli.embedded.polling import poll
-from cli.keys.editor import generate_key
-from libs.contracts.segue.v1 import router_pb2, worker_pb2, worker_pb2_grpc
-from libs.service.access import Role
+from segue.contracts.v1 import router_pb2, worker_pb2, worker_pb2_grpc
+from segue.service.access import Role
+from segue_cli.embedded.polling import poll
+from segue_cli.keys.editor import generate_key
 from tests.e2e.support import SEGUE, TIMEOUT_S, cli_environment, deploy_tiny, recorded_attempts, run_segue
 from tests.support.certificates import Pki
 from tests.support.deployment import Deployment

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.binaries import GRPCURL, ensure
+from segue_cli.embedded.binaries import GRPCURL, ensure
 from tests.e2e.support import TIMEOUT_S, cli_environment, recorded_attempts
 from tests.support.deployment import Deployment
 from tests.support.paths import REPO_ROOT

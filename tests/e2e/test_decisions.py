@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from libs.continuation.chain import plan, root
-from libs.continuation.tenancy import DEFAULT_TENANT
-from libs.contracts.segue.v1 import catalog_pb2
+from segue.continuation.chain import plan, root
+from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.contracts.v1 import catalog_pb2
 from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_segue
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant

@@ -6,7 +6,7 @@ batch's shape changes the result. A restore is therefore compared with a device 
 
 import pytest
 
-from cli.embedded.cluster import EngineName
+from segue_cli.embedded.cluster import EngineName
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, deploy
 from tests.support.engines import DEVICE, SLOW_GPU_PREFILL

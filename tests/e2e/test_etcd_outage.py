@@ -10,14 +10,14 @@ from contextlib import suppress
 
 import pytest
 
-from cli.demo.admin_client import describe
-from cli.embedded.children import Supervisor
-from cli.embedded.polling import poll
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import router_pb2
-from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
-from services.catalog.facts.schema import Keys
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import router_pb2
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.facts.schema import Keys
+from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.support.deployment import Deployment, deploy

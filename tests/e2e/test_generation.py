@@ -9,10 +9,10 @@ from dataclasses import replace
 import grpc.aio
 import pytest
 
-from cli.demo.scenario import demo_text
-from cli.exactness import ReferenceModel
-from libs.continuation.tenancy import DEFAULT_TENANT
-from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
+from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
+from segue_cli.demo.scenario import demo_text
+from segue_cli.exactness import ReferenceModel
 from tests.e2e.support import SAMPLED, TIMEOUT_S, Sampling, assert_history_reused, next_turn, random_prompt
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request

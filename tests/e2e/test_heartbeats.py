@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from libs.contracts.segue.v1 import catalog_pb2
-from libs.controller.discovery import DiscoveryEffect, HeartbeatAccepted, Registry
-from libs.controller.protocol import Heartbeat
-from libs.controller.wire.convert import to_proto
+from segue.contracts.v1 import catalog_pb2
+from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, Registry
+from segue.controller.protocol import Heartbeat
+from segue.controller.wire.convert import to_proto
 from tests.services.router.support.harness import eventually
 from tests.services.router.support.harness import running as router_running
 from tests.services.worker.harness import EPOCH

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from cli.cache.client import iter_chunks
-from cli.demo.admin_client import AdminClient
-from cli.embedded.cluster import ClusterSpec, run_cluster
-from cli.embedded.models import default_cache, prepare
-from cli.embedded.polling import poll
-from cli.exactness import Generation, ReferenceModel, reference_model
-from libs.continuation.tenancy import owner
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.continuation.tenancy import owner
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.cache.client import iter_chunks
+from segue_cli.demo.admin_client import AdminClient
+from segue_cli.embedded.cluster import ClusterSpec, run_cluster
+from segue_cli.embedded.models import default_cache, prepare
+from segue_cli.embedded.polling import poll
+from segue_cli.exactness import Generation, ReferenceModel, reference_model
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.deployment import RELAXED_WORKER_SETTINGS, Deployment
 from tests.support.router_client import Tenant, generate

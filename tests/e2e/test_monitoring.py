@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Iterable
 
 import pytest
 
-from cli.embedded.polling import WaitTimeoutError, poll
-from libs.contracts.segue.v1 import router_pb2
+from segue.contracts.v1 import router_pb2
+from segue_cli.embedded.polling import WaitTimeoutError, poll
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, random_prompt
 from tests.support.certificates import Pki
 from tests.support.deployment import Deployment

@@ -16,11 +16,8 @@ from grpc_health.v1 import health_pb2  # noqa: F401 - adds its descriptors to th
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from minio import Minio
 
-from cli.certificates import Authority
-from cli.demo.admin_client import read_metric
-from cli.embedded.polling import poll
-from libs.continuation.tenancy import DEFAULT_TENANT
-from libs.contracts.segue.v1 import (
+from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.contracts.v1 import (
     catalog_pb2,
     catalog_pb2_grpc,
     router_pb2,
@@ -28,9 +25,12 @@ from libs.contracts.segue.v1 import (
     worker_pb2,
     worker_pb2_grpc,
 )
-from libs.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, SERVER_ROLES, Role
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
+from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, SERVER_ROLES, Role
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_cli.certificates import Authority
+from segue_cli.demo.admin_client import read_metric
+from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, print_log, random_prompt, recorded_attempts, run_segue
 from tests.e2e.test_debug_commands import check_every_command
 from tests.support.certificates import Pki, transport_in

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.models import DEMO_MODEL
 from tests.e2e.support import PAGE_SIZE
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 

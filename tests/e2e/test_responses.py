@@ -13,9 +13,9 @@ from typing import Any
 import openai
 import pytest
 
-from cli.embedded.children import Supervisor
-from cli.embedded.services import ServiceAddress, service_spec
-from libs.continuation.tenancy import DEFAULT_TENANT, owner, salt
+from segue.continuation.tenancy import DEFAULT_TENANT, owner, salt
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_segue
 from tests.support.deployment import Deployment
 

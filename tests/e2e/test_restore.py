@@ -10,11 +10,11 @@ import grpc.aio
 import pytest
 from minio import Minio
 
-from cli.demo.admin_client import describe
-from cli.demo.api_client import Answer
-from cli.exactness import Generation, ReferenceModel
-from libs.continuation.tenancy import DEFAULT_TENANT
-from libs.contracts.segue.v1 import catalog_pb2, worker_pb2, worker_pb2_grpc
+from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.contracts.v1 import catalog_pb2, worker_pb2, worker_pb2_grpc
+from segue_cli.demo.admin_client import describe
+from segue_cli.demo.api_client import Answer
+from segue_cli.exactness import Generation, ReferenceModel
 from tests.e2e.support import TIMEOUT_S, assert_history_reused, deploy_tiny, next_turn, random_prompt, run_segue
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request

@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
-from cli.demo.admin_client import read_metric
-from cli.embedded.children import Child
-from cli.exactness import ReferenceModel
-from libs.contracts.segue.v1 import catalog_pb2
+from segue.contracts.v1 import catalog_pb2
+from segue_cli.demo.admin_client import read_metric
+from segue_cli.embedded.children import Child
+from segue_cli.exactness import ReferenceModel
 from tests.e2e.support import deploy_tiny, print_log, random_prompt, recorded_attempts
 from tests.e2e.workload import run_workload
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
-from cli.embedded.ports import free_ports
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
-from libs.service.channel import open_channel
-from libs.service.lifecycle import Service
-from libs.service.transport import Transport
-from services.router.server import Router
-from services.router.settings import RouterSettings
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.service.channel import open_channel
+from segue.service.lifecycle import Service
+from segue.service.transport import Transport
+from segue_cli.embedded.ports import free_ports
+from segue_router.server import Router
+from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import model
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import eventually, ingress_to, shut_down
 from tests.support.paths import REPO_ROOT
 
 if TYPE_CHECKING:
-    from cli.embedded.etcd import EtcdServer
-    from cli.embedded.minio import MinioServer
+    from segue_cli.embedded.etcd import EtcdServer
+    from segue_cli.embedded.minio import MinioServer
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ class CatalogProcess:
 
     async def start(self) -> None:
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "services.catalog", cwd=REPO_ROOT, env=os.environ | self._env,
+            sys.executable, "-m", "segue_catalog", cwd=REPO_ROOT, env=os.environ | self._env,
             stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2
-from libs.contracts.segue.v1.common_pb2 import GenerationRequest, Sampling
-from libs.service.transport import Transport
-from libs.tunnel import Registry
-from services.ingress.errors import ApiError
-from services.ingress.upstream.progress import TokenBatch
-from services.ingress.upstream.router_client import GenerationResult, RouterClient, SharedPrompt
-from services.ingress.upstream.router_tunnels import RouterTunnels
+from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
+from segue.service.transport import Transport
+from segue.tunnel import Registry
+from segue_ingress.errors import ApiError
+from segue_ingress.upstream.progress import TokenBatch
+from segue_ingress.upstream.router_client import GenerationResult, RouterClient, SharedPrompt
+from segue_ingress.upstream.router_tunnels import RouterTunnels
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, random_prompt, recorded_attempts
 from tests.support.deployment import Deployment
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.services import ServiceAddress, service_spec
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import SEGUE, TIMEOUT_S
 from tests.support.deployment import Deployment
 from tests.support.processes import CommandResult, run_command

@@ -15,7 +15,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from cli.embedded.polling import poll
+from segue_cli.embedded.polling import poll
 from tests.e2e.support import SEGUE, TIMEOUT_S
 from tests.support.processes import alive, descendants, run_command, start_process
 
@@ -38,7 +38,7 @@ class UpProcess:
 
     def pids(self, service: str) -> list[int]:
         commands = descendants(self.process.pid)
-        return [pid for pid, command in commands.items() if command.endswith(f"services.{service}")]
+        return [pid for pid, command in commands.items() if command.endswith(f"segue_{service}")]
 
     async def collect(self, stream: asyncio.StreamReader) -> None:
         async for line in stream:

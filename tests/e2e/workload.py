@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from cli.embedded.polling import poll
-from cli.exactness import Generation, ReferenceModel
+from segue_cli.embedded.polling import poll
+from segue_cli.exactness import Generation, ReferenceModel
 from tests.e2e.support import SAMPLED, Sampling, random_prompt
 from tests.support.deployment import Deployment
 from tests.support.streams import RecordedStream, record_stream

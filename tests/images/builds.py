@@ -10,9 +10,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from cli.embedded.binaries import Program, find
-from cli.embedded.state import user_cache
 from k8s.check import ROOT
+from segue_cli.embedded.binaries import Program, find
+from segue_cli.embedded.state import user_cache
 
 STORE = user_cache() / "images"
 """Keeps the stand-ins and the layers between runs."""

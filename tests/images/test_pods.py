@@ -11,9 +11,9 @@ from typing import Any
 import httpx
 import pytest
 
-from cli.secrets.folder import load_or_create
 from k8s.check import ROOT, render
 from k8s.rules import Rendering
+from segue_cli.secrets.folder import load_or_create
 from tests.images.builds import PODMAN, build_images, run
 from tests.images.node import Node
 

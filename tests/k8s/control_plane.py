@@ -13,11 +13,11 @@ from typing import Any
 
 import httpx
 
-from cli.certificates import Authority
-from cli.embedded.binaries import KUBECTL, Program, find
-from cli.embedded.children import ChildSpec
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.ports import free_ports
+from segue_cli.certificates import Authority
+from segue_cli.embedded.binaries import KUBECTL, Program, find
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.ports import free_ports
 from tests.support.servers import BackgroundSupervisor
 
 _MANAGER = "kube-controller-manager"

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cli.__main__ import app
-from cli.embedded.binaries import BinaryNotFoundError, find
-from cli.embedded.polling import poll
 from k8s.check import folders, render
+from segue_cli.__main__ import app
+from segue_cli.embedded.binaries import BinaryNotFoundError, find
+from segue_cli.embedded.polling import poll
 from tests.k8s.control_plane import API_SERVER, ControlPlane, control_plane
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

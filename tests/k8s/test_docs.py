@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from cli.__main__ import app
 from k8s.check import ROOT
 from k8s.rules import known_variables, settings_of
-from libs.service.settings import SERVICES, ServiceSettings
+from segue.service.settings import SERVICES, ServiceSettings
+from segue_cli.__main__ import app
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 

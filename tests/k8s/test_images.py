@@ -11,7 +11,7 @@ import pytest
 
 from k8s.check import ROOT
 from k8s.rules import known_variables
-from libs.service.settings import SERVICES
+from segue.service.settings import SERVICES
 
 IMAGES = {service: f"services/{service}/Dockerfile" for service in SERVICES} | {
     "vllm": "services/worker/vllm.Dockerfile"
@@ -35,7 +35,7 @@ class TestImage:
         assert arguments_of(image, "USER") == ["65532:65532"]
         python = "/venv/bin/python" if image == "vllm" else "python"
         # The exec form is needed because a shell as PID 1 would not forward SIGTERM.
-        assert arguments_of(image, "ENTRYPOINT") == [f'["{python}", "-m", "services.{service}"]']
+        assert arguments_of(image, "ENTRYPOINT") == [f'["{python}", "-m", "segue_{service}"]']
         assert arguments_of(image, "HEALTHCHECK") == ["NONE"]
         assert not arguments_of(image, "CMD")
 
@@ -52,10 +52,7 @@ class TestImage:
         ]
         sources = [source for source in sources if not source.startswith("/venv")]
         included = [line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")]
-        assert [entry for entry in sources if entry.startswith("services/")] == [
-            "services/__init__.py",
-            f"services/{service}",
-        ]
+        assert [entry for entry in sources if entry.startswith("services/")] == [f"services/{service}"]
         for source in sources:
             assert (ROOT / source).exists(), source
             assert Path(source).parts[0] in included, source

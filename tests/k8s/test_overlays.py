@@ -8,10 +8,10 @@ from pydantic import ByteSize, TypeAdapter
 
 from k8s.check import ROOT, render
 from k8s.rules import Object, Pod, Rendering, environment
-from libs.service.access import SERVER_ROLES, Role
-from libs.service.settings import SERVICES, load
-from services.worker.engines.vllm.factory import vllm_arguments
-from services.worker.settings import WorkerSettings
+from segue.service.access import SERVER_ROLES, Role
+from segue.service.settings import SERVICES, load
+from segue_worker.engines.vllm.factory import vllm_arguments
+from segue_worker.settings import WorkerSettings
 
 OVERLAYS = ("embedded", "cuda", "production")
 WEIGHT_BYTES = 16 << 30

@@ -12,27 +12,27 @@ from pathlib import Path
 import httpx
 import pytest
 
-from cli.embedded.binaries import find
-from cli.embedded.children import ChildSpec
-from cli.embedded.etcd import ETCD
-from cli.embedded.minio import MINIO
-from cli.embedded.ports import free_ports
-from cli.secrets.folder import load_or_create
 from k8s.check import ROOT, render
 from k8s.rules import Rendering, environment
-from libs.chunks.tiers.object_store import ObjectStoreTier
-from libs.continuation.keys import parse_key
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import S3Client
-from libs.s3.errors import StoreDeniedError
-from libs.s3.settings import S3Config
-from libs.service.settings import load
-from services.catalog.etcd.client import Tls
-from services.catalog.etcd.errors import EtcdError
-from services.catalog.facts.decisions import DECISIONS_PREFIX
-from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
-from services.catalog.responses import RESPONSES_PREFIX
-from services.catalog.settings import CatalogSettings
+from segue.chunks.tiers.object_store import ObjectStoreTier
+from segue.continuation.keys import parse_key
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.client import S3Client
+from segue.s3.errors import StoreDeniedError
+from segue.s3.settings import S3Config
+from segue.service.settings import load
+from segue_catalog.etcd.client import Tls
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.facts.decisions import DECISIONS_PREFIX
+from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue_catalog.responses import RESPONSES_PREFIX
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.binaries import find
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.etcd import ETCD
+from segue_cli.embedded.minio import MINIO
+from segue_cli.embedded.ports import free_ports
+from segue_cli.secrets.folder import load_or_create
 from tests.k8s.volumes import volume_files
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, object_keys

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libs.backoff import Backoff
+from segue.backoff import Backoff
 
 
 def test_delay_doubles_up_to_the_maximum() -> None:

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from libs.supervision import spawn
+from segue.supervision import spawn
 from tests.support.crashes import recorded_crashes
 
 

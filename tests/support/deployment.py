@@ -12,11 +12,11 @@ from pathlib import Path
 
 import httpx
 
-from cli.demo.admin_client import AdminClient, describe
-from cli.demo.api_client import ApiClient
-from cli.embedded.children import Sink
-from cli.embedded.cluster import Cluster, ClusterSpec, EngineName, run_cluster
-from cli.embedded.models import DEMO_MODEL
+from segue_cli.demo.admin_client import AdminClient, describe
+from segue_cli.demo.api_client import ApiClient
+from segue_cli.embedded.children import Sink
+from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName, run_cluster
+from segue_cli.embedded.models import DEMO_MODEL
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 

@@ -13,10 +13,10 @@ from functools import partial
 
 import grpc
 
-from libs.contracts.segue.v1 import tunnel_pb2
-from libs.tunnel import CarrierLostError, CloseReason, Counters, FrameKind, RouteClosedError, Tunnel, TunnelConfig
-from libs.tunnel.frames import checksum, encode_close
-from libs.tunnel.grpc_carrier import dial
+from segue.contracts.v1 import tunnel_pb2
+from segue.tunnel import CarrierLostError, CloseReason, Counters, FrameKind, RouteClosedError, Tunnel, TunnelConfig
+from segue.tunnel.frames import checksum, encode_close
+from segue.tunnel.grpc_carrier import dial
 
 TIMEOUT_S = 60.0
 

@@ -17,8 +17,8 @@ import httpx
 import pytest
 import yaml
 
-from cli.embedded.children import ChildSpec, Supervisor
-from cli.embedded.ports import free_ports
+from segue_cli.embedded.children import ChildSpec, Supervisor
+from segue_cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
 
 MONITORING = REPO_ROOT / "k8s/components/monitoring"

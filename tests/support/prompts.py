@@ -17,7 +17,7 @@ class PromptGenerator:
 
     def __init__(self, folder: Path, seed: int) -> None:
         self._tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-        text = files("cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
+        text = files("segue_cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
         self._sentences = [sentence for sentence in _SENTENCE.split(text) if len(sentence) > 20]
         self._rng = random.Random(seed)
 

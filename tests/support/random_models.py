@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from services.worker.models.tiny import VOCAB, write_tiny
+from segue_worker.models.tiny import VOCAB, write_tiny
 
 _CONFIG = {
     "vocab_size": VOCAB,

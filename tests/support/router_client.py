@@ -7,8 +7,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from libs.continuation.tenancy import salt
-from libs.contracts.segue.v1 import common_pb2, router_pb2, router_pb2_grpc
+from segue.continuation.tenancy import salt
+from segue.contracts.v1 import common_pb2, router_pb2, router_pb2_grpc
 
 _TIMEOUT_S = 120.0
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from cli.embedded.minio import MinioServer
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.transaction import Delete
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.transaction import Delete
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.factories import FULL, OTHER_TOKENS, TOKENS, WINDOWED, Tenant, hashes
 from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCatalog
 from tests.support.processes import run_command
@@ -30,7 +30,7 @@ class CacheCommand:
 
     async def __call__(self, *arguments: str, exit_code: int = 0) -> str:
         """Assert the exit code, and return standard output or, if that is empty, standard error."""
-        result = await run_command([sys.executable, "-m", "cli", "cache", *arguments], TIMEOUT_S, env=self.env)
+        result = await run_command([sys.executable, "-m", "segue_cli", "cache", *arguments], TIMEOUT_S, env=self.env)
         assert result.code == exit_code, result.output
         return result.stdout or result.stderr
 

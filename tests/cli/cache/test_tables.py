@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cli.cache import tables
-from cli.cache.inventory import OwnerSummary
-from cli.cache.verify import Fault
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.cache import tables
+from segue_cli.cache.inventory import OwnerSummary
+from segue_cli.cache.verify import Fault
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hex_id
 
 VOLUME_ID = "3f2b8c1e-5d47-4a09-9c63-7e1f0a2b4d58"

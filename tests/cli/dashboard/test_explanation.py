@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from cli.dashboard.explanation import explain
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import common_pb2
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import common_pb2
+from segue_cli.dashboard.explanation import explain
 
 
 def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> pb.DecisionRecord:

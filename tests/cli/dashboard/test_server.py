@@ -11,9 +11,9 @@ import httpx
 import pytest
 from typer.testing import CliRunner
 
-from cli.__main__ import app
-from cli.connection import Target
-from cli.dashboard.server import serve_dashboard
+from segue_cli.__main__ import app
+from segue_cli.connection import Target
+from segue_cli.dashboard.server import serve_dashboard
 from tests.support.paths import REPO_ROOT
 
 NOWHERE = "127.0.0.1:1"
@@ -96,6 +96,6 @@ def test_a_bad_url_is_refused_with_the_remedy() -> None:
 
 def test_the_package_includes_every_file_of_the_page() -> None:
     settings = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    package = REPO_ROOT / "cli/dashboard"
-    packaged = {path for pattern in settings["package-data"]["cli.dashboard"] for path in package.glob(pattern)}
+    package = REPO_ROOT / "cli/segue_cli/dashboard"
+    packaged = {path for pattern in settings["package-data"]["segue_cli.dashboard"] for path in package.glob(pattern)}
     assert packaged == set((package / "static").rglob("*"))

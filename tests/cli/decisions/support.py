@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import Candidate, DeclineReason, RankedCandidate, Timings, Usage
-from libs.controller.router.effects import AttemptRecord, Decision, Outcome
-from libs.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
-from services.router.decisions.records import to_record
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Timings, Usage
+from segue.controller.router.effects import AttemptRecord, Decision, Outcome
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
+from segue_router.decisions.records import to_record
 from tests.libs.controller.routing.support import random_case
 
 

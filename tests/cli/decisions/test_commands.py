@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cli.decisions.app import app
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.decisions.app import app
 from tests.cli.decisions.support import random_record
 from tests.services.catalog.support.server import RunningCatalog
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cli.decisions import tables
-from cli.decisions.records import parse_reason, parse_time, to_json
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import common_pb2
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import common_pb2
+from segue_cli.decisions import tables
+from segue_cli.decisions.records import parse_reason, parse_time, to_json
 from tests.cli.decisions.support import random_record
 
 

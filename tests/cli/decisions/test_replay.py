@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToJson, Parse
 
-from cli.decisions.replay import DifferenceKind, NotReplayableError, replay
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import Candidate, Tier
-from libs.controller.routing.pick import rank
-from libs.controller.routing.plan import TieBreak
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import Candidate, Tier
+from segue.controller.routing.pick import rank
+from segue.controller.routing.plan import TieBreak
+from segue_cli.decisions.replay import DifferenceKind, NotReplayableError, replay
 from tests.cli.decisions.support import make_record, random_record
 
 

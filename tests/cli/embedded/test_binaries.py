@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.binaries import BinaryNotFoundError, Program, cache_dir, ensure, find
-from cli.embedded.etcd import ETCD
+from segue_cli.embedded.binaries import BinaryNotFoundError, Program, cache_dir, ensure, find
+from segue_cli.embedded.etcd import ETCD
 
 SCRIPT = b"#!/bin/sh\necho sample\n"
 INDEX = {"name": "sample", "version": "1", "build": "0", "build_number": 0, "depends": [], "subdir": "noarch"}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.children import ChildFailedError, ChildSpec, State, Supervisor
+from segue_cli.embedded.children import ChildFailedError, ChildSpec, State, Supervisor
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive
 
@@ -183,7 +183,7 @@ async def test_environment_is_scrubbed_and_extended(tmp_path: Path, monkeypatch:
 
 PARENT = """
 import asyncio, signal, sys
-from cli.embedded.children import ChildSpec, Supervisor
+from segue_cli.embedded.children import ChildSpec, Supervisor
 
 async def main():
     async with Supervisor() as supervisor:

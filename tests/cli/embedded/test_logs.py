@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from cli.embedded.logs import ClusterLogs
+from segue_cli.embedded.logs import ClusterLogs
 
 ROUTINE = ["12:00:00.000 info    no error in 100% of [bold] requests"]
 WARNINGS = [

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from cli.embedded import ports
-from cli.embedded.ports import free_ports
+from segue_cli.embedded import ports
+from segue_cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import CommandResult, run_command
 
@@ -20,7 +20,7 @@ def test_ports_are_distinct_across_calls() -> None:
 
 
 async def run_python(program: str) -> CommandResult:
-    command = [sys.executable, "-c", f"import os; from cli.embedded import ports\n{program}"]
+    command = [sys.executable, "-c", f"import os; from segue_cli.embedded import ports\n{program}"]
     return await run_command(command, 60, cwd=REPO_ROOT)
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cli.embedded.children import Supervisor
-from cli.embedded.etcd import EtcdServer, find_etcd, parse_version, survives_sigkill
-from cli.embedded.minio import MinioServer
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.etcd import EtcdServer, find_etcd, parse_version, survives_sigkill
+from segue_cli.embedded.minio import MinioServer
 
 aetcd_rpc = pytest.importorskip("aetcd.rpc")
 minio = pytest.importorskip("minio")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.state import StateFolderError, clear_state
+from segue_cli.embedded.state import StateFolderError, clear_state
 
 
 def test_a_state_directory_is_emptied(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from cli.embedded.children import ChildSpec, Supervisor
-from cli.embedded.cluster import Cluster, ClusterSpec
+from segue_cli.embedded.children import ChildSpec, Supervisor
+from segue_cli.embedded.cluster import Cluster, ClusterSpec
 
 
 def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cli.keys.app import app
-from cli.keys.editor import edit
-from services.ingress.tenants import Tenants
-from services.ingress.tenants.keys_file import KeysFile, Limits, key_digest, parse
+from segue_cli.keys.app import app
+from segue_cli.keys.editor import edit
+from segue_ingress.tenants import Tenants
+from segue_ingress.tenants.keys_file import KeysFile, Limits, key_digest, parse
 
 FILE = Path("keys.toml")
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cli.__main__ import app
-from cli.certificates import Authority
-from cli.secrets.folder import Secret, SecretsError, load_or_create
 from k8s.rules import PROVIDED_SECRETS
-from libs.service.access import Role
-from services.ingress.tenants.keys_file import key_digest
+from segue.service.access import Role
+from segue_cli.__main__ import app
+from segue_cli.certificates import Authority
+from segue_cli.secrets.folder import Secret, SecretsError, load_or_create
+from segue_ingress.tenants.keys_file import key_digest
 
 
 def changes(old: dict[str, Secret], new: dict[str, Secret]) -> set[tuple[str, str]]:

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cli.sim import files, fuzz, plots
-from cli.sim.app import app
-from libs.simulation.fuzz.generate import generate
-from libs.simulation.world import World
+from segue.simulation.fuzz.generate import generate
+from segue.simulation.world import World
+from segue_cli.sim import files, fuzz, plots
+from segue_cli.sim.app import app
 from tests.libs.simulation.fuzz.mutants import MUTANTS
 
 runner = CliRunner()

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from cli.sim.app import app
-from cli.sim.trace_plot import plot_trace
-from libs.simulation.traces.comparison import Grid
-from libs.simulation.traces.costs import ReportError
-from libs.simulation.traces.replay import PolicyName
-from libs.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
+from segue.simulation.traces.comparison import Grid
+from segue.simulation.traces.costs import ReportError
+from segue.simulation.traces.replay import PolicyName
+from segue.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
+from segue_cli.sim.app import app
+from segue_cli.sim.trace_plot import plot_trace
 
 TRACE = "dynamo_mooncake_trace_1000.jsonl"
 COMMAND = f"trace {TRACE} --limit 20 --tiers +object --load 0.6 --seeds 2"

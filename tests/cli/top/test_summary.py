@@ -7,10 +7,10 @@ from typing import Any
 
 from rich.console import Console
 
-from cli.overview import NO_CATALOG, Fleet, Overview, summarize_traffic, summarize_worker
-from cli.top.summary import render
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import common_pb2, router_pb2
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import common_pb2, router_pb2
+from segue_cli.overview import NO_CATALOG, Fleet, Overview, summarize_traffic, summarize_worker
+from segue_cli.top.summary import render
 
 
 def screen(overview: Overview) -> list[str]:

@@ -7,8 +7,8 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from cli.top.tunnels import Sample, format_age, render, short_cell
-from libs.contracts.segue.v1 import pool_pb2 as pb
+from segue.contracts.v1 import pool_pb2 as pb
+from segue_cli.top.tunnels import Sample, format_age, render, short_cell
 
 CELL = "ab" * 32 + "@north"
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from libs.chunks.tiers.peer import Peer, PeerClient
-from libs.chunks.tiers.ram import RamTier
-from libs.chunks.tiers.ssd import SsdTier
-from libs.contracts.segue.v1 import worker_pb2_grpc
-from libs.service.channel import open_channel
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
-from services.worker.endpoint.fetching import fetch_chunk
-from services.worker.kv_transfer.metrics import PeerServerCounts
-from services.worker.kv_transfer.tiers.peer_server import PeerServer
+from segue.chunks.tiers.peer import Peer, PeerClient
+from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers.ssd import SsdTier
+from segue.contracts.v1 import worker_pb2_grpc
+from segue.service.channel import open_channel
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue_worker.endpoint.fetching import fetch_chunk
+from segue_worker.kv_transfer.metrics import PeerServerCounts
+from segue_worker.kv_transfer.tiers.peer_server import PeerServer
 from tests.libs.chunks.background import BackgroundLoop
 
 EPOCH = 7

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from libs.chunks.tiers.base import ExpectedObject
-from libs.continuation.chain import node_hash, root
-from libs.continuation.layout import LayerGroup
-from libs.continuation.object_format import ObjectMetadata
-from libs.continuation.objects import EncodedObject, encode_object
+from segue.chunks.tiers.base import ExpectedObject
+from segue.continuation.chain import node_hash, root
+from segue.continuation.layout import LayerGroup
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import EncodedObject, encode_object
 
 FINGERPRINT, SALT, OWNER = "ab" * 32, "cd" * 32, "ef" * 16
 GROUP = LayerGroup(None, 1, 16, "float32", (0, 2))

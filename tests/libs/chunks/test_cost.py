@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.chunks.cost import CostMeter, ReadCost
+from segue.chunks.cost import CostMeter, ReadCost
 
 
 class Clock:

@@ -5,7 +5,7 @@ import asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.chunks.gate import ByteGate
+from segue.chunks.gate import ByteGate
 
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.integers(0, 3), st.booleans()), min_size=1, max_size=40))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.chunks.hedging import HedgeDelay
+from segue.chunks.hedging import HedgeDelay
 
 
 def test_initial_delay_is_four_times_the_prediction() -> None:

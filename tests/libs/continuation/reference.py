@@ -1,6 +1,6 @@
 """An independent, deliberately simple implementation of the frozen encodings.
 
-It shares no code with `libs.continuation`. The tests compare it with the library and with golden.json.
+It shares no code with `segue.continuation`. The tests compare it with the library and with golden.json.
 """
 
 import hashlib

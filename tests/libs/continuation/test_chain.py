@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation import chain
-from libs.continuation.chain import Chain, chunks_after, node_hash, plan, tails_after
-from libs.continuation.errors import IdentityError
+from segue.continuation import chain
+from segue.continuation.chain import Chain, chunks_after, node_hash, plan, tails_after
+from segue.continuation.errors import IdentityError
 from tests.libs.continuation import reference
 
 ROOT = "5a" * 32

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from libs.continuation import chain, fingerprint, hashing, layout, objects, tenancy
-from libs.continuation.object_format import ObjectMetadata
+from segue.continuation import chain, fingerprint, hashing, layout, objects, tenancy
+from segue.continuation.object_format import ObjectMetadata
 from tests.libs.continuation import reference
 
 GOLDEN = json.loads((Path(__file__).parent / "golden.json").read_text())

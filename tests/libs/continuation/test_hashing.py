@@ -9,8 +9,8 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation.errors import IdentityError
-from libs.continuation.hashing import content_id, derive, pack_tokens, to_raw, tokens_sha256
+from segue.continuation.errors import IdentityError
+from segue.continuation.hashing import content_id, derive, pack_tokens, to_raw, tokens_sha256
 
 token_ids = st.integers(0, 2**31 - 1)
 

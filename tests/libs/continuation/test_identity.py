@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation import tenancy
-from libs.continuation.canonical import canonical_json
-from libs.continuation.errors import IdentityError
-from libs.continuation.fingerprint import TensorIdentity, Variant, fingerprint, weights
-from libs.continuation.keys import ObjectKey, key_prefix, parse_key
-from libs.continuation.layout import LayerSpec, Layout
+from segue.continuation import tenancy
+from segue.continuation.canonical import canonical_json
+from segue.continuation.errors import IdentityError
+from segue.continuation.fingerprint import TensorIdentity, Variant, fingerprint, weights
+from segue.continuation.keys import ObjectKey, key_prefix, parse_key
+from segue.continuation.layout import LayerSpec, Layout
 
 names = st.text(max_size=6)
 hashes = st.binary(min_size=32, max_size=32).map(bytes.hex)

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation.errors import IdentityError
-from libs.continuation.layout import (
+from segue.continuation.errors import IdentityError
+from segue.continuation.layout import (
     LayerGroup,
     LayerSpec,
     Layout,

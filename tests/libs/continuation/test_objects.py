@@ -12,8 +12,8 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.chain import node_hash
-from libs.continuation.errors import (
+from segue.continuation.chain import node_hash
+from segue.continuation.errors import (
     ContentMismatchError,
     IdentityError,
     MalformedObjectError,
@@ -22,10 +22,10 @@ from libs.continuation.errors import (
     TokenMismatchError,
     TruncatedObjectError,
 )
-from libs.continuation.keys import parse_key
-from libs.continuation.layout import LayerGroup
-from libs.continuation.object_format import ObjectMetadata
-from libs.continuation.objects import encode_object, object_key, open_by_key, open_object, view_object
+from segue.continuation.keys import parse_key
+from segue.continuation.layout import LayerGroup
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import encode_object, object_key, open_by_key, open_object, view_object
 
 BITS = {"float32": np.uint32, "float16": np.uint16, "bfloat16": np.uint16}
 NATIVE = {"float32": np.float32, "float16": np.float16, "bfloat16": np.uint16}

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from libs.controller.discovery import (
+from segue.controller.discovery import (
     AskSnapshot,
     Elect,
     HeartbeatAccepted,
@@ -19,7 +19,7 @@ from libs.controller.discovery import (
     WorkerRemoved,
     WorkerUnavailable,
 )
-from libs.controller.protocol import Heartbeat
+from segue.controller.protocol import Heartbeat
 
 
 def heartbeat(sequence: int, epoch: int = 1, worker: str = "w", **fields: object) -> Heartbeat:

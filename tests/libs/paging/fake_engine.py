@@ -10,16 +10,16 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from libs.continuation.chain import plan
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.protocol import AssignmentId
-from libs.paging.admission import AllocationRequest
-from libs.paging.eviction import ReloadCostFunction, default_reload_cost
-from libs.paging.pool import PagePool, ReservedPages
-from libs.paging.ranges import CheckpointRange
-from libs.paging.route import UNMAPPED, Namespace
-from libs.paging.sizing import GroupSpec, PageSizes
-from libs.paging.tables import ChunkPages
+from segue.continuation.chain import plan
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.protocol import AssignmentId
+from segue.paging.admission import AllocationRequest
+from segue.paging.eviction import ReloadCostFunction, default_reload_cost
+from segue.paging.pool import PagePool, ReservedPages
+from segue.paging.ranges import CheckpointRange
+from segue.paging.route import UNMAPPED, Namespace
+from segue.paging.sizing import GroupSpec, PageSizes
+from segue.paging.tables import ChunkPages
 
 TENANT = Namespace("ff" * 32, "11" * 32, "")
 OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "")

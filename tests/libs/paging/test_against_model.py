@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from libs.paging.errors import InsufficientPagesError
-from libs.paging.route import Namespace
+from segue.paging.errors import InsufficientPagesError
+from segue.paging.route import Namespace
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job
 
 PAGE = 16

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from libs.paging.allocator import PageAllocator, PageState
-from libs.paging.errors import PageStateError
+from segue.paging.allocator import PageAllocator, PageState
+from segue.paging.errors import PageStateError
 from tests.libs.paging.fake_engine import FakeEngine, stored_chain
 
 

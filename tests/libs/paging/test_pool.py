@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.paging.admission import AllocationRequest, common_chunks
-from libs.paging.errors import (
+from segue.paging.admission import AllocationRequest, common_chunks
+from segue.paging.errors import (
     InsufficientPagesError,
     IntegrityError,
     PageStateError,
     PrefixGoneError,
     UnknownReservationError,
 )
-from libs.paging.eviction import default_reload_cost
+from segue.paging.eviction import default_reload_cost
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, ids, stored_chain
 
 # --- Eviction ---

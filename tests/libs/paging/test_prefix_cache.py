@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from libs.paging import pool, prefix_cache
-from libs.paging.prefix_cache import PrefixChanges, PrefixJournal
+from segue.paging import pool, prefix_cache
+from segue.paging.prefix_cache import PrefixChanges, PrefixJournal
 from tests.libs.paging.fake_engine import OTHER_TENANT, FakeEngine, ids
 
 

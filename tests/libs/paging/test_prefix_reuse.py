@@ -8,13 +8,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.chain import root
-from libs.controller.protocol import Candidate, PrefillCost, Resident, Tier
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.match import make_variant
-from libs.controller.routing.planner import can_skip_lookup, plan_request
-from libs.paging import prefix_cache
-from libs.paging.route import Namespace
+from segue.continuation.chain import root
+from segue.controller.protocol import Candidate, PrefillCost, Resident, Tier
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.match import make_variant
+from segue.controller.routing.planner import can_skip_lookup, plan_request
+from segue.paging import prefix_cache
+from segue.paging.route import Namespace
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
 from tests.libs.paging.fake_engine import FakeEngine, ids
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from libs.controller.catalog_facts import ChunkEntry
-from libs.paging.errors import InsufficientPagesError
-from libs.paging.route import Lease, Namespace
-from libs.paging.tables import ChunkPages
+from segue.controller.catalog_facts import ChunkEntry
+from segue.paging.errors import InsufficientPagesError
+from segue.paging.route import Lease, Namespace
+from segue.paging.tables import ChunkPages
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job, Slot, ids, stored_chain
 
 STEP_TOKENS = 96

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from libs.pool.generation import GenerationKey
-from libs.pool.inventory import Contour, Transition
-from libs.pool.model import WorkerTarget
-from libs.pool.refill import Dial
-from libs.tunnel import Degraded, Registry
+from segue.pool.generation import GenerationKey
+from segue.pool.inventory import Contour, Transition
+from segue.pool.model import WorkerTarget
+from segue.pool.refill import Dial
+from segue.tunnel import Degraded, Registry
 from tests.libs.pool.support.harness import Harness, running_pool
 from tests.libs.tunnel.support.harness import TIMEOUT_S, until
 

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from libs.pool.model import CellTarget
-from libs.pool.pool import NoCoverageError
-from libs.tunnel import CloseReason, RouteClosedError
+from segue.pool.model import CellTarget
+from segue.pool.pool import NoCoverageError
+from segue.tunnel import CloseReason, RouteClosedError
 from tests.libs.pool.support.harness import TEST_POLICY, Harness, running_pool
 from tests.libs.tunnel.support.harness import until
 

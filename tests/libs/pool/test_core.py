@@ -8,14 +8,14 @@ from random import Random
 
 import pytest
 
-from libs.pool.events import CommitGeneration, EndReason, HealthChanged, NoticeKind, SetPolicy, SwapGeneration
-from libs.pool.generation import CommitObstacle, Trigger
-from libs.pool.inventory import Contour
-from libs.pool.model import CellTarget, Endpoint, WorkerTarget
-from libs.pool.policy import FloorMode, PoolPolicy, StaleMode
-from libs.pool.readiness import ReadinessState
-from libs.pool.telemetry import take_snapshot
-from libs.tunnel import CloseReason
+from segue.pool.events import CommitGeneration, EndReason, HealthChanged, NoticeKind, SetPolicy, SwapGeneration
+from segue.pool.generation import CommitObstacle, Trigger
+from segue.pool.inventory import Contour
+from segue.pool.model import CellTarget, Endpoint, WorkerTarget
+from segue.pool.policy import FloorMode, PoolPolicy, StaleMode
+from segue.pool.readiness import ReadinessState
+from segue.pool.telemetry import take_snapshot
+from segue.tunnel import CloseReason
 from tests.libs.pool.support.invariants import InvariantChecker
 from tests.libs.pool.support.simulation import Simulation, endpoint
 

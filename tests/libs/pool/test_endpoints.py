@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.pool.endpoints import DesiredMap, MapDebouncer
-from libs.pool.model import CellFamily, Endpoint, EndpointKey
-from libs.pool.policy import PoolPolicy
+from segue.pool.endpoints import DesiredMap, MapDebouncer
+from segue.pool.model import CellFamily, Endpoint, EndpointKey
+from segue.pool.policy import PoolPolicy
 from tests.libs.pool.support.simulation import endpoint
 
 POLICY = PoolPolicy()

@@ -5,9 +5,9 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.pool.floor import FloorReason, Floors, FloorTarget, add_stand_ins
-from libs.pool.model import Endpoint
-from libs.pool.policy import FloorMode, PoolPolicy
+from segue.pool.floor import FloorReason, Floors, FloorTarget, add_stand_ins
+from segue.pool.model import Endpoint
+from segue.pool.policy import FloorMode, PoolPolicy
 from tests.libs.pool.support.simulation import endpoint
 
 POLICY = PoolPolicy()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from libs.pool.endpoints import DesiredMap
-from libs.pool.generation import (
+from segue.pool.endpoints import DesiredMap
+from segue.pool.generation import (
     CommitObstacle,
     GenerationKey,
     PendingGeneration,
@@ -12,9 +12,9 @@ from libs.pool.generation import (
     is_fresh,
     is_replaced,
 )
-from libs.pool.inventory import Contour, Transition
-from libs.pool.model import CellFamily
-from libs.pool.policy import PoolPolicy, StaleMode
+from segue.pool.inventory import Contour, Transition
+from segue.pool.model import CellFamily
+from segue.pool.policy import PoolPolicy, StaleMode
 from tests.libs.pool.support.simulation import endpoint, record
 
 POLICY = PoolPolicy()

@@ -14,7 +14,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from libs.pool.events import (
+from segue.pool.events import (
     BeginShutdown,
     CommitGeneration,
     DrainWorker,
@@ -25,9 +25,9 @@ from libs.pool.events import (
     SwapGeneration,
     Tick,
 )
-from libs.pool.generation import GenerationKey
-from libs.pool.model import CellTarget, Endpoint, WorkerTarget
-from libs.pool.policy import FloorMode, NoCoverage, PickMode, PoolPolicy, StaleMode
+from segue.pool.generation import GenerationKey
+from segue.pool.model import CellTarget, Endpoint, WorkerTarget
+from segue.pool.policy import FloorMode, NoCoverage, PickMode, PoolPolicy, StaleMode
 from tests.libs.pool.support.invariants import InvariantChecker
 from tests.libs.pool.support.simulation import Session, Simulation, endpoint
 

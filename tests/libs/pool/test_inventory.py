@@ -2,7 +2,7 @@
 
 import pytest
 
-from libs.pool.inventory import (
+from segue.pool.inventory import (
     TRANSITIONS,
     Contour,
     Inventory,
@@ -13,8 +13,8 @@ from libs.pool.inventory import (
     sole_endpoints,
     sweep_draining,
 )
-from libs.pool.model import CellFamily, PoolBugError
-from libs.pool.policy import PoolPolicy
+from segue.pool.model import CellFamily, PoolBugError
+from segue.pool.policy import PoolPolicy
 from tests.libs.pool.support.simulation import endpoint, record
 
 POLICY = PoolPolicy()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libs.pool.policy import PoolPolicy
+from segue.pool.policy import PoolPolicy
 
 POLICY = PoolPolicy()
 

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from libs.pool.inventory import Contour
-from libs.pool.model import CellTarget, Target, WorkerTarget
-from libs.pool.policy import NoCoverage
-from libs.pool.pool import GoDirectError, NoCoverageError, PoolClosingError
-from libs.pool.readiness import ReadinessState, Refusal
-from libs.tunnel import CloseReason, Route, RouteClosedError, TooManyRoutesError
+from segue.pool.inventory import Contour
+from segue.pool.model import CellTarget, Target, WorkerTarget
+from segue.pool.policy import NoCoverage
+from segue.pool.pool import GoDirectError, NoCoverageError, PoolClosingError
+from segue.pool.readiness import ReadinessState, Refusal
+from segue.tunnel import CloseReason, Route, RouteClosedError, TooManyRoutesError
 from tests.libs.pool.support.harness import TEST_POLICY, Harness, running_pool
 from tests.libs.tunnel.support.harness import TIMEOUT_S, until
 

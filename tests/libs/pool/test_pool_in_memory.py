@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from libs.pool.model import Endpoint, PoolBugError, WorkerTarget
-from libs.pool.policy import PickMode, PoolPolicy
-from libs.pool.pool import Hooks, TunnelPool
-from libs.pool.readiness import Readiness, ReadinessState
-from libs.tunnel import (
+from segue.pool.model import Endpoint, PoolBugError, WorkerTarget
+from segue.pool.policy import PickMode, PoolPolicy
+from segue.pool.pool import Hooks, TunnelPool
+from segue.pool.readiness import Readiness, ReadinessState
+from segue.tunnel import (
     Carrier,
     ChannelFullError,
     CloseReason,

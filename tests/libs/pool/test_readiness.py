@@ -1,8 +1,8 @@
 """The pool's readiness, admission without a writer, and the shutdown stages."""
 
-from libs.pool.inventory import count_coverage
-from libs.pool.policy import NoCoverage, PoolPolicy
-from libs.pool.readiness import (
+from segue.pool.inventory import count_coverage
+from segue.pool.policy import NoCoverage, PoolPolicy
+from segue.pool.readiness import (
     Direct,
     Hold,
     Readiness,

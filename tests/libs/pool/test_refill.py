@@ -5,8 +5,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.pool.policy import PoolPolicy
-from libs.pool.refill import DialRequest, Probes, Refill, redial_delay_s
+from segue.pool.policy import PoolPolicy
+from segue.pool.refill import DialRequest, Probes, Refill, redial_delay_s
 from tests.libs.pool.support.simulation import endpoint
 
 POLICY = PoolPolicy()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from libs.pool.model import PoolBugError
-from libs.pool.policy import PoolPolicy
-from libs.pool.replacement import ReplacementPhase, Replacements, Rotation
+from segue.pool.model import PoolBugError
+from segue.pool.policy import PoolPolicy
+from segue.pool.replacement import ReplacementPhase, Replacements, Rotation
 from tests.libs.pool.support.simulation import endpoint, record
 
 POLICY = PoolPolicy()

@@ -6,9 +6,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.pool.inventory import Contour
-from libs.pool.policy import PickMode, PoolPolicy
-from libs.pool.selection import preference_tiers, rank_writers
+from segue.pool.inventory import Contour
+from segue.pool.policy import PickMode, PoolPolicy
+from segue.pool.selection import preference_tiers, rank_writers
 from tests.libs.pool.support.simulation import record
 
 POLICY = PoolPolicy()

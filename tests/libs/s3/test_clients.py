@@ -1,4 +1,4 @@
-"""Both S3 clients against a real server. These tests run every function in `libs.s3.minio_private`."""
+"""Both S3 clients against a real server. These tests run every function in `segue.s3.minio_private`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from unittest.mock import ANY, Mock
 import pytest
 from minio import Minio
 
-from libs.s3.async_client import AsyncS3Client
-from libs.s3.client import ObjectStat, S3Client, Upload
-from libs.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
-from libs.s3.settings import S3Config
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.client import ObjectStat, S3Client, Upload
+from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
+from segue.s3.settings import S3Config
 from tests.support.fault_proxy import FaultProxy
 
 
@@ -78,8 +78,8 @@ async def test_unfinished_upload_is_listed_and_aborted(client: S3Client, async_c
 
 
 async def test_object_listing_is_paginated(async_client: AsyncS3Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("libs.s3.client.LIST_PAGE_SIZE", 2)
-    monkeypatch.setattr("libs.s3.async_client.LIST_PAGE_SIZE", 2)
+    monkeypatch.setattr("segue.s3.client.LIST_PAGE_SIZE", 2)
+    monkeypatch.setattr("segue.s3.async_client.LIST_PAGE_SIZE", 2)
     for key in ("a/1", "a/2", "a/3", "b/1"):
         await async_client.put(key, b"x")
     assert [[item.key for item in page] async for page in async_client.list("a/")] == [["a/1", "a/2"], ["a/3"]]

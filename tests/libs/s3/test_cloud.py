@@ -22,15 +22,15 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from minio import Minio
 
-from cli.certificates import Authority
-from cli.embedded.minio import MinioServer
-from libs.s3 import credentials
-from libs.s3.async_client import AsyncS3Client
-from libs.s3.client import S3Client
-from libs.s3.errors import CredentialsMissingError, CredentialsUnavailableError, StoreDeniedError, StoreError
-from libs.s3.settings import Encryption, S3Config, to_s3_config
-from services.catalog.settings import CatalogSettings
-from services.worker.settings import WorkerSettings
+from segue.s3 import credentials
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.client import S3Client
+from segue.s3.errors import CredentialsMissingError, CredentialsUnavailableError, StoreDeniedError, StoreError
+from segue.s3.settings import Encryption, S3Config, to_s3_config
+from segue_catalog.settings import CatalogSettings
+from segue_cli.certificates import Authority
+from segue_cli.embedded.minio import MinioServer
+from segue_worker.settings import WorkerSettings
 from tests.support.servers import BackgroundSupervisor
 
 pytestmark = pytest.mark.slow

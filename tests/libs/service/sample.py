@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
-from libs.counters import counter
-from libs.service.errors import StartError
-from libs.service.lifecycle import Service, main
-from libs.service.metrics import Metrics
-from libs.service.settings import ServiceSettings
-from libs.supervision import spawn
+from segue.counters import counter
+from segue.service.errors import StartError
+from segue.service.lifecycle import Service, main
+from segue.service.metrics import Metrics
+from segue.service.settings import ServiceSettings
+from segue.supervision import spawn
 
 
 class SampleSettings(ServiceSettings):

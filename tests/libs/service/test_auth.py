@@ -14,12 +14,12 @@ from typing import Any
 import grpc
 import pytest
 
-from cli.certificates import Authority, Issued
-from libs.service.access import ALLOWED_ROLES, Role
-from libs.service.auth.tls_files import TlsFileError
-from libs.service.channel import open_channel
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
+from segue.service.access import ALLOWED_ROLES, Role
+from segue.service.auth.tls_files import TlsFileError
+from segue.service.channel import open_channel
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue_cli.certificates import Authority, Issued
 from tests.libs.service.test_grpc_server import Faulty, call, register
 from tests.support.certificates import Pki, transport_in
 
@@ -32,7 +32,7 @@ EXPIRED = timedelta(minutes=-1)
 
 @pytest.fixture(autouse=True)
 def immediate_reloads_and_test_methods(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("libs.service.auth.tls_files.RELOAD_INTERVAL_S", 0)
+    monkeypatch.setattr("segue.service.auth.tls_files.RELOAD_INTERVAL_S", 0)
     for kind in ("Unary", "Generator", "Writer", "Collect"):
         monkeypatch.setitem(ALLOWED_ROLES, f"/test.Faulty/{kind}", {Role.ROUTER})
 

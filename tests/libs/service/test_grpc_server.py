@@ -13,10 +13,10 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from libs.service.channel import open_channel
-from libs.service.errors import ServiceError, read_error
-from libs.service.grpc_server import BindError, GrpcServer
-from libs.service.transport import Transport
+from segue.service.channel import open_channel
+from segue.service.errors import ServiceError, read_error
+from segue.service.grpc_server import BindError, GrpcServer
+from segue.service.transport import Transport
 from tests.support.fault_proxy import Direction, FaultProxy
 from tests.support.grpc_noise import is_stale_grpc_event
 

@@ -11,7 +11,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 
-from libs.service import logs
+from segue.service import logs
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from libs.counters import counter, gauge
-from libs.service import metrics as metrics_module
-from libs.service.metrics import Metrics, MetricsBindError
+from segue.counters import counter, gauge
+from segue.service import metrics as metrics_module
+from segue.service.metrics import Metrics, MetricsBindError
 
 
 @dataclass

@@ -12,7 +12,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ByteSize, Field, SecretStr
 
-from libs.service.settings import TEST_ONLY, Group, ServiceSettings, SettingsError, load
+from segue.service.settings import TEST_ONLY, Group, ServiceSettings, SettingsError, load
 
 
 class Limits(BaseModel, extra="forbid"):

@@ -12,11 +12,11 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from libs.service import telemetry
-from libs.service.channel import open_channel
-from libs.service.errors import StartError
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
+from segue.service import telemetry
+from segue.service.channel import open_channel
+from segue.service.errors import StartError
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 
 

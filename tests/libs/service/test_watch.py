@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock, call
 import grpc
 import pytest
 
-from libs.service.watch import watch_forever
+from segue.service.watch import watch_forever
 
 
 @pytest.mark.parametrize("handler_type", [Mock, AsyncMock])

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from cli.sim.files import load
-from libs.simulation.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
-from libs.simulation.metrics import Metrics, collect_metrics
-from libs.simulation.world import World
+from segue.simulation.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
+from segue.simulation.metrics import Metrics, collect_metrics
+from segue.simulation.world import World
+from segue_cli.sim.files import load
 
 
 def burst(size: int, *faults: Fault) -> Schedule:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cli.sim.files import load, scenarios
-from libs.simulation.core.schedule import Expectation, RequestSpec, Schedule, Settings, WorkerSpec
-from libs.simulation.metrics import collect_metrics, unmet_expectations
-from libs.simulation.world import World
+from segue.simulation.core.schedule import Expectation, RequestSpec, Schedule, Settings, WorkerSpec
+from segue.simulation.metrics import collect_metrics, unmet_expectations
+from segue.simulation.world import World
+from segue_cli.sim.files import load, scenarios
 
 
 @pytest.mark.parametrize("name", scenarios())

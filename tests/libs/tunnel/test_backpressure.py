@@ -5,7 +5,7 @@ import dataclasses
 
 import pytest
 
-from libs.tunnel import (
+from segue.tunnel import (
     ChannelFullError,
     ChannelLimits,
     Closed,
@@ -17,7 +17,7 @@ from libs.tunnel import (
     TunnelConfig,
     never_merge,
 )
-from libs.tunnel.writer import Writer
+from segue.tunnel.writer import Writer
 from tests.libs.tunnel.support.carriers import pair
 from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until
 from tests.libs.tunnel.support.virtual_time import virtual_time

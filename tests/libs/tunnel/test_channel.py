@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.tunnel import ChannelLimits, never_merge
-from libs.tunnel.channel import Channel, PutResult
+from segue.tunnel import ChannelLimits, never_merge
+from segue.tunnel.channel import Channel, PutResult
 from tests.libs.tunnel.support.harness import concatenate
 
 LIMITS = ChannelLimits(max_items=8, max_bytes=200, high_items=4, high_bytes=120, congested_s=2.0)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from libs.tunnel import CloseReason, Handlers, Registry, Side, Tunnel
+from segue.tunnel import CloseReason, Handlers, Registry, Side, Tunnel
 from tests.libs.tunnel.support.carriers import pair
 from tests.libs.tunnel.support.virtual_time import virtual_time
 

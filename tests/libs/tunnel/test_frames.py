@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.contracts.segue.v1 import router_pb2, tunnel_pb2, worker_pb2
-from libs.tunnel import CloseReason, CorruptFrameError, FrameKind, ProtocolError
-from libs.tunnel.frames import (
+from segue.contracts.v1 import router_pb2, tunnel_pb2, worker_pb2
+from segue.tunnel import CloseReason, CorruptFrameError, FrameKind, ProtocolError
+from segue.tunnel.frames import (
     CONTROL,
     FRAME_OVERHEAD,
     ITEM_OVERHEAD,

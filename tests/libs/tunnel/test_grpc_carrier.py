@@ -9,8 +9,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from libs.contracts.segue.v1 import tunnel_pb2, worker_pb2_grpc
-from libs.tunnel import (
+from segue.contracts.v1 import tunnel_pb2, worker_pb2_grpc
+from segue.tunnel import (
     CarrierLostError,
     Closed,
     CloseReason,
@@ -20,8 +20,8 @@ from libs.tunnel import (
     RouteClosedError,
     TunnelClosedError,
 )
-from libs.tunnel.frames import encode, encode_u64
-from libs.tunnel.grpc_carrier import dial
+from segue.tunnel.frames import encode, encode_u64
+from segue.tunnel.grpc_carrier import dial
 from tests.libs.tunnel.support.harness import (
     TIMEOUT_S,
     TOLERANT,

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from libs.tunnel import CloseReason, Route, RouteClosedError, TunnelConfig
+from segue.tunnel import CloseReason, Route, RouteClosedError, TunnelConfig
 from tests.libs.tunnel.support.harness import TIMEOUT_S, concatenate, memory_tunnels, until
 from tests.libs.tunnel.support.virtual_time import virtual_time
 

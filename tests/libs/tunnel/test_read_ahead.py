@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from libs.tunnel import CarrierLostError
-from libs.tunnel.grpc_carrier import ClientCarrier, _EagerCall
+from segue.tunnel import CarrierLostError
+from segue.tunnel.grpc_carrier import ClientCarrier, _EagerCall
 
 
 class FakeRead:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from libs.tunnel import (
+from segue.tunnel import (
     ChannelLimits,
     Closed,
     CloseReason,
@@ -14,7 +14,7 @@ from libs.tunnel import (
     TunnelEntry,
     never_merge,
 )
-from libs.tunnel.route import Permit
+from segue.tunnel.route import Permit
 from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, memory_tunnels, until
 
 DONE = Closed(CloseReason.DONE)

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.tunnel import CorruptFrameError, Degraded, Health, HealthLimits, ProtocolError
-from libs.tunnel.sequence import ReceiveSequence, SendWindow
+from segue.tunnel import CorruptFrameError, Degraded, Health, HealthLimits, ProtocolError
+from segue.tunnel.sequence import ReceiveSequence, SendWindow
 
 LIMITS = HealthLimits(ping_multiple=4, ping_floor_s=0.05, min_samples=3, good_to_clear=3, stall_s=1, pong_timeout_s=10)
 

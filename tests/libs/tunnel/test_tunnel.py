@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from libs.tunnel import (
+from segue.tunnel import (
     ChannelFullError,
     ChannelLimits,
     Closed,
@@ -23,7 +23,7 @@ from libs.tunnel import (
     TunnelClosedError,
     TunnelConfig,
 )
-from libs.tunnel.frames import decode, encode, encode_u64
+from segue.tunnel.frames import decode, encode, encode_u64
 from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until
 from tests.libs.tunnel.support.virtual_time import virtual_time
 

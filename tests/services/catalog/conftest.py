@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.client import EtcdClient
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.client import EtcdClient
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id
 from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog

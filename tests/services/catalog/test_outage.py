@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import disposable_etcd
 from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id, registration
 from tests.services.catalog.support.server import (

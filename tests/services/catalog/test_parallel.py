@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from services.catalog.parallel import gather
+from segue_catalog.parallel import gather
 
 
 async def finish_after(loop_iterations: int, result: int | Exception) -> int:

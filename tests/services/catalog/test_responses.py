@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.responses import MAX_BODY_BYTES
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.responses import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 

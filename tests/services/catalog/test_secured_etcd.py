@@ -8,14 +8,14 @@ from contextlib import aclosing
 
 import pytest
 
-from cli.embedded.minio import MinioServer
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.client import Login, Tls
-from services.catalog.etcd.errors import EtcdDeniedError, EtcdError
-from services.catalog.etcd.transaction import Put
-from services.catalog.etcd.watch import Changes, Snapshot, watch_prefix
-from services.catalog.parallel import gather
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.client import Login, Tls
+from segue_catalog.etcd.errors import EtcdDeniedError, EtcdError
+from segue_catalog.etcd.transaction import Put
+from segue_catalog.etcd.watch import Changes, Snapshot, watch_prefix
+from segue_catalog.parallel import gather
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import SecuredEtcd, etcd_client, secured_etcd
 from tests.services.catalog.support.factories import TOKENS, hashes, hex_id, registration
 from tests.services.catalog.support.server import (

@@ -1,4 +1,4 @@
-"""Startup, startup errors and shutdown of `python -m services.catalog`."""
+"""Startup, startup errors and shutdown of `python -m segue_catalog`."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from cli.embedded.children import Supervisor
-from cli.embedded.etcd import EtcdServer
-from cli.embedded.minio import MinioServer
-from cli.embedded.services import ServiceAddress, service_spec
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.service.lifecycle import Service
-from libs.service.settings import SettingsError, load
-from services.catalog.etcd.errors import EtcdUnavailableError
-from services.catalog.gc.ownership import BucketOwnership
-from services.catalog.server import build
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.service.lifecycle import Service
+from segue.service.settings import SettingsError, load
+from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.gc.ownership import BucketOwnership
+from segue_catalog.server import build
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.children import Supervisor
+from segue_cli.embedded.etcd import EtcdServer
+from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.factories import hex_id, registration
 from tests.services.catalog.support.server import TIMEOUT_S, expect_error
 from tests.support.processes import run_command

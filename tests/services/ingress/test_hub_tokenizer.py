@@ -6,7 +6,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from services.ingress.text.model_files import find_model_folder
+from segue_ingress.text.model_files import find_model_folder
 from tests.services.ingress.support.fakes import fake_catalog
 from tests.services.ingress.support.models import byte_level
 from tests.services.ingress.support.process import start_ingress

@@ -16,16 +16,16 @@ import pytest
 from pydantic import ValidationError
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from services.ingress.errors import ApiError
-from services.ingress.http import server as http_server
-from services.ingress.http.json_limits import MAX_NODES, estimate_memory
-from services.ingress.limits import MemoryBudget, PromptMeter, Reservation
-from services.ingress.openai.chat_fields import ChatBody
-from services.ingress.openai.completions import CompletionBody
-from services.ingress.text import token_cache
-from services.ingress.text import tokenizer as tokenizer_module
-from services.ingress.text.model_files import ModelFiles
-from services.ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.errors import ApiError
+from segue_ingress.http import server as http_server
+from segue_ingress.http.json_limits import MAX_NODES, estimate_memory
+from segue_ingress.limits import MemoryBudget, PromptMeter, Reservation
+from segue_ingress.openai.chat_fields import ChatBody
+from segue_ingress.openai.completions import CompletionBody
+from segue_ingress.text import token_cache
+from segue_ingress.text import tokenizer as tokenizer_module
+from segue_ingress.text.model_files import ModelFiles
+from segue_ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
 from tests.services.ingress.support.hostile import ATTACKS, TEXT, ingress_process, post

@@ -11,9 +11,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from libs.contracts.segue.v1.common_pb2 import FinishReason
-from libs.service.settings import SettingsError, load
-from services.ingress.settings import IngressSettings
+from segue.contracts.v1.common_pb2 import FinishReason
+from segue.service.settings import SettingsError, load
+from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import fake_catalog, fake_router, stalls_after
 from tests.services.ingress.support.harness import SECRET, parse_events, streamed_text
 from tests.services.ingress.support.models import byte_level

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.service.settings import SettingsError, load
-from services.ingress.settings import IngressSettings
+from segue.service.settings import SettingsError, load
+from segue_ingress.settings import IngressSettings
 
 TLS = "--tls-cert-file=a --tls-key-file=b --tls-ca-file=c"
 

@@ -9,10 +9,10 @@ from typing import Any, NoReturn
 
 import pytest
 
-from libs.service import lifecycle
-from services.ingress.limits import offload
-from services.ingress.server import Ingress, assemble
-from services.ingress.settings import IngressSettings
+from segue.service import lifecycle
+from segue_ingress.limits import offload
+from segue_ingress.server import Ingress, assemble
+from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import fake_catalog, fake_router, generates
 from tests.services.ingress.support.harness import SECRET, TIMEOUT_S, running
 
@@ -39,7 +39,7 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
 
     async def build(settings: IngressSettings, service: lifecycle.Service) -> None:
         built.append(await assemble(settings, service))
-        monkeypatch.setattr(f"services.ingress.{step}", crash)
+        monkeypatch.setattr(f"segue_ingress.{step}", crash)
 
     async with fake_catalog() as catalog, asyncio.timeout(TIMEOUT_S):
         fields: dict[str, Any] = {

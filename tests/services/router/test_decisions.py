@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
-from libs.controller.router.effects import AttemptRecord, Decision, Outcome
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
-from services.router.clock import now_ms
-from services.router.decisions.records import to_record
-from services.router.decisions.writer import DecisionWriter
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
+from segue.controller.router.effects import AttemptRecord, Decision, Outcome
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_router.clock import now_ms
+from segue_router.decisions.records import to_record
+from segue_router.decisions.writer import DecisionWriter
 from tests.libs.controller.routing.support import random_case
 from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import Job, ScriptedWorker

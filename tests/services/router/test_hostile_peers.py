@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     AssignmentId,
     Cancel,
     CancelRequest,
@@ -24,9 +24,9 @@ from libs.controller.protocol import (
     Submission,
     TokenLogprobs,
 )
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
-from services.router.server import SERVICE, Router
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_router.server import SERVICE, Router
 from tests.services.router.support.fake_worker import Job
 from tests.services.router.support.harness import Ingress, ingress_to, request, running
 from tests.support.hostile_peer import (

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from libs.controller.router.effects import TimerKind
-from libs.controller.router.events import Planned
-from libs.controller.routing.plan import Plan
+from segue.controller.router.effects import TimerKind
+from segue.controller.router.events import Planned
+from segue.controller.routing.plan import Plan
 from tests.services.router.support.fake_worker import TIMEOUT_S
 from tests.services.router.support.harness import eventually, request, running
 

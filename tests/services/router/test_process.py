@@ -16,10 +16,10 @@ import httpx
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from libs.contracts.segue.v1 import router_pb2, router_pb2_grpc
-from libs.controller.protocol import TraceContext
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
+from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.controller.protocol import TraceContext
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
 from tests.services.router.support.fake_catalog import fake_catalog
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import eventually, ingress_to, request
@@ -57,7 +57,7 @@ class RouterProcess:
 async def start_router(*flags: str) -> AsyncIterator[RouterProcess]:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SEGUE_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services.router", *flags, cwd=REPO_ROOT, env=environ, stderr=asyncio.subprocess.PIPE
+        sys.executable, "-m", "segue_router", *flags, cwd=REPO_ROOT, env=environ, stderr=asyncio.subprocess.PIPE
     )
     try:
         yield RouterProcess(process)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.service.settings import SettingsError, load
-from services.router.settings import RouterSettings
+from segue.service.settings import SettingsError, load
+from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_worker import scripted_worker
 from tests.services.router.support.harness import eventually, request, running
 

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from libs.continuation.chain import plan, root
-from libs.contracts.segue.v1 import common_pb2, worker_pb2, worker_pb2_grpc
-from libs.controller.catalog_facts import Chunk, ChunkEntry, Model
-from libs.controller.protocol import (
+from segue.continuation.chain import plan, root
+from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
+from segue.controller.catalog_facts import Chunk, ChunkEntry, Model
+from segue.controller.protocol import (
     AssignmentId,
     Cancel,
     Candidate,
@@ -27,13 +27,13 @@ from libs.controller.protocol import (
     Tier,
     TraceContext,
 )
-from libs.controller.wire.codec import TunnelCodec
-from libs.controller.wire.merging import merge_deltas
-from libs.controller.worker.machine import Phase
-from libs.service.channel import open_channel
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
-from libs.tunnel import (
+from segue.controller.wire.codec import TunnelCodec
+from segue.controller.wire.merging import merge_deltas
+from segue.controller.worker.machine import Phase
+from segue.service.channel import open_channel
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue.tunnel import (
     ChannelLimits,
     CloseReason,
     Handlers,
@@ -44,15 +44,15 @@ from libs.tunnel import (
     Tunnel,
     TunnelConfig,
 )
-from libs.tunnel.grpc_carrier import dial, with_attach
-from services.worker.endpoint.attach import ROUTER_KEY
-from services.worker.engines.base import Engine
-from services.worker.engines.echo.engine import EchoEngine
-from services.worker.kv_transfer.base import KVStorage
-from services.worker.kv_transfer.null import NullStorage
-from services.worker.server import SERVICE
-from services.worker.settings import WorkerSettings
-from services.worker.worker import Worker
+from segue.tunnel.grpc_carrier import dial, with_attach
+from segue_worker.endpoint.attach import ROUTER_KEY
+from segue_worker.engines.base import Engine
+from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.kv_transfer.base import KVStorage
+from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.server import SERVICE
+from segue_worker.settings import WorkerSettings
+from segue_worker.worker import Worker
 
 SALT = "ab" * 32
 EPOCH = 1_000

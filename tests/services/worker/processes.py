@@ -15,8 +15,8 @@ import uuid
 import grpc
 import pytest
 
-from cli.embedded.ports import free_ports
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue_cli.embedded.ports import free_ports
 from tests.services.worker.harness import (
     TIMEOUT_S,
     until,
@@ -44,7 +44,7 @@ class Process:
         env = {name: value for name, value in os.environ.items() if not name.startswith("SEGUE_")}
         env |= {f"SEGUE_{self.service}_{name}".upper(): value for name, value in self.settings.items()}
         self._popen = subprocess.Popen(
-            [sys.executable, "-m", f"services.{self.service}"],
+            [sys.executable, "-m", f"segue_{self.service}"],
             env=env | {"OMP_NUM_THREADS": "1"},
             text=True,
             stdout=subprocess.PIPE,

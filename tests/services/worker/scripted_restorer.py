@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     Tier,
 )
-from services.worker.engines.base import Engine
-from services.worker.kv_transfer.base import (
+from segue_worker.engines.base import Engine
+from segue_worker.kv_transfer.base import (
     LoadedChunk,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
 )
-from services.worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.null import NullStorage
 from tests.services.worker.harness import (
     TIMEOUT_S,
     Exchange,

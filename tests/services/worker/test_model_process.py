@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2_grpc
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2_grpc
 from tests.services.worker.harness import (
     SALT,
     TIMEOUT_S,

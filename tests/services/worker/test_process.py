@@ -12,10 +12,10 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from libs.contracts.segue.v1 import worker_pb2, worker_pb2_grpc
-from libs.service.settings import load
-from services.worker.server import advertised_address
-from services.worker.settings import WorkerSettings
+from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
+from segue.service.settings import load
+from segue_worker.server import advertised_address
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import (
     TIMEOUT_S,
     generate_request,

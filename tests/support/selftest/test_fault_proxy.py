@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cli.embedded.polling import poll
+from segue_cli.embedded.polling import poll
 from tests.support.fault_proxy import Direction, FaultProxy
 
 TIMEOUT_S = 60.0

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from minio import Minio
 
-from libs.chunks.tiers.object_store import ObjectStoreTier
-from libs.chunks.tiers.ram import RamTier
-from libs.chunks.tiers.ssd import SsdTier
-from libs.s3.settings import S3Config
+from segue.chunks.tiers.object_store import ObjectStoreTier
+from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers.ssd import SsdTier
+from segue.s3.settings import S3Config
 from tests.libs.chunks.peers import ServedPeer
 
 

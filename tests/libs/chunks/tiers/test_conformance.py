@@ -1,4 +1,4 @@
-"""The contract in `libs.chunks.tiers.base`, checked on every tier: RAM, SSD, a gRPC peer and a real S3 server."""
+"""The contract in `segue.chunks.tiers.base`, checked on every tier: RAM, SSD, a gRPC peer and a real S3 server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from libs.chunks.errors import (
+from segue.chunks.errors import (
     AbortedError,
     MissingObjectError,
     SizeMismatchError,
@@ -23,13 +23,13 @@ from libs.chunks.errors import (
     TierFullError,
     TierTimeoutError,
 )
-from libs.chunks.tiers.base import ExpectedObject, Source, Tier, Transfer
-from libs.chunks.tiers.ram import RamTier
-from libs.chunks.tiers.ssd import SsdTier
-from libs.chunks.verification import open_verified
-from libs.continuation.errors import ObjectError, TokenMismatchError
-from libs.continuation.keys import ObjectKey
-from libs.continuation.objects import EncodedObject
+from segue.chunks.tiers.base import ExpectedObject, Source, Tier, Transfer
+from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers.ssd import SsdTier
+from segue.chunks.verification import open_verified
+from segue.continuation.errors import ObjectError, TokenMismatchError
+from segue.continuation.keys import ObjectKey
+from segue.continuation.objects import EncodedObject
 from tests.libs.chunks.background import TIMEOUT_S
 from tests.libs.chunks.samples import sample
 

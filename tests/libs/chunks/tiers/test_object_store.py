@@ -13,7 +13,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from libs.chunks.errors import (
+from segue.chunks.errors import (
     AbortedError,
     AccessRefusedError,
     MissingBucketError,
@@ -22,13 +22,13 @@ from libs.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from libs.chunks.tiers.base import Transfer
-from libs.chunks.tiers.object_store import MAX_RANGES, ObjectStoreTier
-from libs.chunks.verification import open_verified
-from libs.continuation.keys import ObjectKey
-from libs.continuation.layout import LayerGroup
-from libs.s3.client import S3Client
-from libs.s3.settings import S3Config
+from segue.chunks.tiers.base import Transfer
+from segue.chunks.tiers.object_store import MAX_RANGES, ObjectStoreTier
+from segue.chunks.verification import open_verified
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import LayerGroup
+from segue.s3.client import S3Client
+from segue.s3.settings import S3Config
 from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.libs.chunks.samples import sample
 from tests.support.fault_proxy import Direction

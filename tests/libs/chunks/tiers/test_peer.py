@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from libs.chunks.errors import (
+from segue.chunks.errors import (
     AbortedError,
     BusyPeerError,
     MissingObjectError,
@@ -21,14 +21,14 @@ from libs.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from libs.chunks.tiers.base import Transfer
-from libs.chunks.tiers.peer import PIECE_BYTES
-from libs.chunks.tiers.ram import RamTier
-from libs.chunks.tiers.ssd import SsdTier
-from libs.chunks.verification import open_verified
-from libs.continuation.layout import LayerGroup
-from libs.contracts.segue.v1 import worker_pb2 as pb
-from libs.contracts.segue.v1 import worker_pb2_grpc
+from segue.chunks.tiers.base import Transfer
+from segue.chunks.tiers.peer import PIECE_BYTES
+from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers.ssd import SsdTier
+from segue.chunks.verification import open_verified
+from segue.continuation.layout import LayerGroup
+from segue.contracts.v1 import worker_pb2 as pb
+from segue.contracts.v1 import worker_pb2_grpc
 from tests.libs.chunks.background import TIMEOUT_S, FaultyLink, wait_until
 from tests.libs.chunks.peers import EPOCH, ServedPeer
 from tests.libs.chunks.samples import sample
@@ -282,7 +282,7 @@ def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, e
 
 
 def test_least_recently_used_channel_is_closed(served: ServedPeer, link: FaultyLink, monkeypatch) -> None:
-    monkeypatch.setattr("libs.chunks.tiers.peer._MAX_CONNECTIONS", 1)
+    monkeypatch.setattr("segue.chunks.tiers.peer._MAX_CONNECTIONS", 1)
     addresses = [served.server.target, link.proxy.address, served.server.target]
     for address in addresses:
         served.connect(address).probe(TIMEOUT_S)

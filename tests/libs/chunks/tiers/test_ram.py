@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from libs.chunks.errors import MissingObjectError, TierFullError
-from libs.chunks.tiers.ram import RamTier, _checksum
-from libs.chunks.verification import open_verified
-from libs.continuation.errors import ContentMismatchError
+from segue.chunks.errors import MissingObjectError, TierFullError
+from segue.chunks.tiers.ram import RamTier, _checksum
+from segue.chunks.verification import open_verified
+from segue.continuation.errors import ContentMismatchError
 from tests.libs.chunks.samples import sample
 
 

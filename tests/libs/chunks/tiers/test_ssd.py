@@ -19,13 +19,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from libs.chunks.errors import DirectoryInUseError, MissingObjectError, TierError, TierFullError
-from libs.chunks.tiers import ssd_files
-from libs.chunks.tiers.ssd import SsdTier
-from libs.chunks.verification import open_verified
-from libs.continuation.errors import ContentMismatchError, ObjectError
-from libs.continuation.keys import ObjectKey
-from libs.continuation.objects import open_by_key
+from segue.chunks.errors import DirectoryInUseError, MissingObjectError, TierError, TierFullError
+from segue.chunks.tiers import ssd_files
+from segue.chunks.tiers.ssd import SsdTier
+from segue.chunks.verification import open_verified
+from segue.continuation.errors import ContentMismatchError, ObjectError
+from segue.continuation.keys import ObjectKey
+from segue.continuation.objects import open_by_key
 from tests.libs.chunks.samples import FINGERPRINT, OWNER, sample
 from tests.support.paths import REPO_ROOT
 
@@ -297,7 +297,7 @@ TestSsdMachine.settings = settings(max_examples=30, stateful_step_count=40, dead
 WRITER = """
 import sys
 from pathlib import Path
-from libs.chunks.tiers.ssd import SsdTier
+from segue.chunks.tiers.ssd import SsdTier
 from tests.libs.chunks.samples import sample
 root, cap = Path(sys.argv[1]), int(sys.argv[2])
 directory = SsdTier(root, cap=cap)

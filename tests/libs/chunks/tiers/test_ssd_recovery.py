@@ -12,10 +12,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.chunks.errors import DirectoryError, DirectoryInUseError, MissingObjectError
-from libs.chunks.tiers.ssd import SsdTier
-from libs.continuation.errors import ContentMismatchError
-from libs.continuation.keys import ObjectKey
+from segue.chunks.errors import DirectoryError, DirectoryInUseError, MissingObjectError
+from segue.chunks.tiers.ssd import SsdTier
+from segue.continuation.errors import ContentMismatchError
+from segue.continuation.keys import ObjectKey
 from tests.libs.chunks.samples import sample
 
 
@@ -75,7 +75,7 @@ def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> N
     "calls",
     [
         "os.statvfs", "os.open", "os.writev", "os.fsync", "os.rename", "os.unlink", "os.stat",
-        "os.rename os.unlink", "libs.chunks.tiers.ssd.sync_folder",
+        "os.rename os.unlink", "segue.chunks.tiers.ssd.sync_folder",
     ],
 )  # fmt: skip
 def test_disk_errors_are_tier_errors_and_logged_once(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from libs.controller.discovery import Loss, WorkerUnavailable
-from libs.controller.knobs import RouterKnobs
-from libs.controller.protocol import (
+from segue.controller.discovery import Loss, WorkerUnavailable
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
     Candidate,
     DeclineReason,
     Delta,
@@ -23,9 +23,9 @@ from libs.controller.protocol import (
     TokensDelivery,
     Usage,
 )
-from libs.controller.router import effects, events
-from libs.controller.router.machine import RouterMachine
-from libs.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from segue.controller.router import effects, events
+from segue.controller.router.machine import RouterMachine
+from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
 
 E = TypeVar("E")
 

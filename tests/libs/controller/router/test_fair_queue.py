@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.router.fair_queue import FairQueue, Refusal, Waiter
+from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
 
 
 def waiter(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from libs.controller.discovery import Loss, WorkerUnavailable
-from libs.controller.feedback import LoadReleased
-from libs.controller.fences import RouterFence
-from libs.controller.knobs import RouterKnobs
-from libs.controller.protocol import (
+from segue.controller.discovery import Loss, WorkerUnavailable
+from segue.controller.feedback import LoadReleased
+from segue.controller.fences import RouterFence
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
     ErrorDelivery,
@@ -20,10 +20,10 @@ from libs.controller.protocol import (
     StatusCode,
     Tier,
 )
-from libs.controller.router import effects, events
-from libs.controller.router.state import Phase
-from libs.controller.routing.bursts import updated_prefixes
-from libs.controller.routing.plan import HeldPrefix, Hold, ObstacleKind, Plan
+from segue.controller.router import effects, events
+from segue.controller.router.state import Phase
+from segue.controller.routing.bursts import updated_prefixes
+from segue.controller.routing.plan import HeldPrefix, Hold, ObstacleKind, Plan
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.discovery import Loss, WorkerUnavailable
-from libs.controller.errors import ControllerBugError
-from libs.controller.feedback import AttemptMeasured
-from libs.controller.fences import RouterFence
-from libs.controller.knobs import RouterKnobs
-from libs.controller.protocol import (
+from segue.controller.discovery import Loss, WorkerUnavailable
+from segue.controller.errors import ControllerBugError
+from segue.controller.feedback import AttemptMeasured
+from segue.controller.fences import RouterFence
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
     AssignmentId,
     AttemptReport,
     CancelledDelivery,
@@ -33,9 +33,9 @@ from libs.controller.protocol import (
     TokensDelivery,
     Usage,
 )
-from libs.controller.router import effects, events
-from libs.controller.router.state import Phase
-from libs.controller.routing.plan import ObstacleKind, Plan
+from segue.controller.router import effects, events
+from segue.controller.router.state import Phase
+from segue.controller.routing.plan import ObstacleKind, Plan
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
 

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from libs.controller.protocol import Process
-from libs.controller.router.fair_queue import Refusal, Waiter
-from libs.controller.router.offer_windows import OfferWindows
+from segue.controller.protocol import Process
+from segue.controller.router.fair_queue import Refusal, Waiter
+from segue.controller.router.offer_windows import OfferWindows
 
 A, B = ("a", 1), ("b", 1)
 

@@ -1,6 +1,6 @@
 """Expiry and size limit of the prompt quarantine."""
 
-from libs.controller.router.quarantine import PromptQuarantine
+from segue.controller.router.quarantine import PromptQuarantine
 
 
 def test_only_recent_crashes_count() -> None:

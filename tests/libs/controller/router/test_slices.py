@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from libs.controller.knobs import RouterKnobs
-from libs.controller.protocol import DeclineReason, StatusCode, Submission
-from libs.controller.router import effects, events
-from libs.controller.router.state import Phase
-from libs.controller.routing.plan import ObstacleKind
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import DeclineReason, StatusCode, Submission
+from segue.controller.router import effects, events
+from segue.controller.router.state import Phase
+from segue.controller.routing.plan import ObstacleKind
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
 

@@ -7,11 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from libs.continuation import chain as chains
-from libs.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
-from libs.controller.discovery import HeartbeatAccepted
-from libs.controller.feedback import LoadAssumed, OfferAccepted
-from libs.controller.protocol import (
+from segue.continuation import chain as chains
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.discovery import HeartbeatAccepted
+from segue.controller.feedback import LoadAssumed, OfferAccepted
+from segue.controller.protocol import (
     AssignmentId,
     Candidate,
     DecodeCost,
@@ -24,11 +24,11 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
-from libs.controller.routing.match import Variant, make_variant
-from libs.controller.routing.plan import Plan
-from libs.controller.routing.planner import plan_request
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from segue.controller.routing.match import Variant, make_variant
+from segue.controller.routing.plan import Plan
+from segue.controller.routing.planner import plan_request
 
 FULL = LayerGroup("full-kv1-d64-float32", (1, 3), 0, 1, 64, "float32")
 WINDOW = LayerGroup("w300-kv1-d64-float32", (0, 2), 300, 1, 64, "float32")

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from libs.controller.feedback import LoadAssumed, LoadReleased
-from libs.controller.protocol import AssignmentId, GenerationRequest, Gone, PrefillCost, Resident, Tier, TierCost
-from libs.controller.routing.bursts import HOLD_GRACE_MS, updated_prefixes
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
-from libs.controller.routing.match import make_variant
-from libs.controller.routing.pick import rank
-from libs.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix
+from segue.controller.feedback import LoadAssumed, LoadReleased
+from segue.controller.protocol import AssignmentId, GenerationRequest, Gone, PrefillCost, Resident, Tier, TierCost
+from segue.controller.routing.bursts import HOLD_GRACE_MS, updated_prefixes
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from segue.controller.routing.match import make_variant
+from segue.controller.routing.pick import rank
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix
 from tests.libs.controller.routing.support import (
     MODEL,
     best_of,

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased
-from libs.controller.protocol import AssignmentId, Candidate, Load, PrefillCost, Tier, TierCost, Timings
-from libs.controller.routing import calibration
-from libs.controller.routing.calibration import CostModel, OverheadEstimator, snap_to_median
-from libs.controller.routing.fleet import Fleet
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased
+from segue.controller.protocol import AssignmentId, Candidate, Load, PrefillCost, Tier, TierCost, Timings
+from segue.controller.routing import calibration
+from segue.controller.routing.calibration import CostModel, OverheadEstimator, snap_to_median
+from segue.controller.routing.fleet import Fleet
 from tests.libs.controller.routing.support import MODEL, best_of, heartbeat, make_request, observe, plan_for
 
 HIT = Candidate("w", 1, "f", Tier.GPU, compute_tokens=40, prefill_ms_per_token=0.1)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.routing.fact_cache import FactCache
-from libs.controller.routing.knobs import FactKnobs
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.routing.fact_cache import FactCache
+from segue.controller.routing.knobs import FactKnobs
 
 
 def entries(hashes: str) -> tuple[ChunkEntry, ...]:

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.protocol import Load, Pages, pages_needed
-from libs.controller.routing import filters
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.plan import ObstacleKind
-from libs.controller.routing.planner import plan_request
+from segue.controller.protocol import Load, Pages, pages_needed
+from segue.controller.routing import filters
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.plan import ObstacleKind
+from segue.controller.routing.planner import plan_request
 from tests.libs.controller.routing.support import heartbeat, make_request, observe, plan_for, pruned_counts
 
 

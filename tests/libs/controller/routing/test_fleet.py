@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.discovery import WorkerRemoved
-from libs.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from libs.controller.protocol import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
-from libs.controller.routing.fleet import Fleet
+from segue.controller.discovery import WorkerRemoved
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.protocol import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
+from segue.controller.routing.fleet import Fleet
 from tests.libs.controller.routing.support import best_of, heartbeat, make_request, observe, offer, plan_for
 
 FIRST, SECOND = AssignmentId("a", 1), AssignmentId("b", 1)

@@ -7,9 +7,9 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.protocol import Candidate, Tier
-from libs.controller.routing.pick import favor_least_used, rank, tie_limit_ms
-from libs.controller.routing.plan import TieBreak
+from segue.controller.protocol import Candidate, Tier
+from segue.controller.routing.pick import favor_least_used, rank, tie_limit_ms
+from segue.controller.routing.plan import TieBreak
 
 
 def scored(*ttfts_ms: float) -> list[Candidate]:

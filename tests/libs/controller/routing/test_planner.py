@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from libs.continuation import chain as chains
-from libs.controller.protocol import Load, PrefillCost, Resident, Tier
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.match import make_variant
-from libs.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from segue.continuation import chain as chains
+from segue.controller.protocol import Load, PrefillCost, Resident, Tier
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.match import make_variant
+from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
 from tests.libs.controller.routing.support import (
     MODEL,
     SALT,

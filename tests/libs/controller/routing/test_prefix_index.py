@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.controller.protocol import Gone, Resident, Tier
-from libs.controller.routing.prefix_index import PrefixIndex
+from segue.controller.protocol import Gone, Resident, Tier
+from segue.controller.routing.prefix_index import PrefixIndex
 from tests.libs.controller.routing.support import heartbeat
 
 PREFIXES = {"p": 256, "q": 512, "r": 528, "s": 528, "t": 16}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from libs.controller.catalog_facts import Replica, ReplicaState
-from libs.controller.protocol import RankedCandidate, Tier, TierCost
+from segue.controller.catalog_facts import Replica, ReplicaState
+from segue.controller.protocol import RankedCandidate, Tier, TierCost
 from tests.libs.controller.routing.support import (
     MODEL,
     WINDOW,

@@ -10,13 +10,13 @@ from itertools import pairwise
 
 import pytest
 
-from libs.continuation import layout as layouts
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost
-from libs.controller.routing import calibration
-from libs.controller.routing.fleet import Fleet
-from libs.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
-from libs.controller.routing.score import predict_ttft_ms
+from segue.continuation import layout as layouts
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost
+from segue.controller.routing import calibration
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from segue.controller.routing.score import predict_ttft_ms
 from tests.libs.controller.routing.support import (
     FULL,
     MODEL,
@@ -42,7 +42,7 @@ LAYOUT = layouts.Layout(
 
 
 class BruteForce:
-    """Finds one worker's lowest TTFT from the raw heartbeats, using the restore rules of `libs.continuation`."""
+    """Finds one worker's lowest TTFT from the raw heartbeats, using the restore rules of `segue.continuation`."""
 
     def __init__(self, case: Case, worker: Heartbeat) -> None:
         self.case, self.worker = case, worker

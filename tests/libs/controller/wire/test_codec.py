@@ -12,14 +12,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from libs.contracts.segue.v1 import common_pb2, router_pb2, worker_pb2
-from libs.controller import protocol
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.errors import EncodingError, LocalOnlyError, WireError
-from libs.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
-from libs.controller.router.effects import TimerId, TimerKind
-from libs.controller.wire.codec import AttachCodec, TunnelCodec
-from libs.controller.wire.convert import PROTOS, from_proto, to_proto
+from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
+from segue.controller import protocol
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.errors import EncodingError, LocalOnlyError, WireError
+from segue.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
+from segue.controller.router.effects import TimerId, TimerKind
+from segue.controller.wire.codec import AttachCodec, TunnelCodec
+from segue.controller.wire.convert import PROTOS, from_proto, to_proto
 from tests.libs.controller.builders import make_offer
 
 TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]), max_size=8)

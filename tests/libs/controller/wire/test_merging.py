@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     MAX_PROMPT_LOGPROBS,
     AttemptReport,
     PromptLogprobs,
@@ -12,9 +12,9 @@ from libs.controller.protocol import (
     TokensDelivery,
     Usage,
 )
-from libs.controller.wire.codec import AttachCodec
-from libs.controller.wire.merging import merge_deliveries, merge_token_deliveries
-from libs.tunnel import TunnelConfig
+from segue.controller.wire.codec import AttachCodec
+from segue.controller.wire.merging import merge_deliveries, merge_token_deliveries
+from segue.tunnel import TunnelConfig
 
 
 def test_merging_across_a_resume_keeps_the_reports_of_both_attempts() -> None:

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.errors import ControllerBugError
-from libs.controller.fences import WorkerFence
-from libs.controller.knobs import WorkerKnobs
-from libs.controller.protocol import (
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.errors import ControllerBugError
+from segue.controller.fences import WorkerFence
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import (
     AssignmentId,
     Cancel,
     DeclineReason,
@@ -25,8 +25,8 @@ from libs.controller.protocol import (
     Timings,
     Usage,
 )
-from libs.controller.worker import effects, events
-from libs.controller.worker.machine import Phase, WorkerMachine
+from segue.controller.worker import effects, events
+from segue.controller.worker.machine import Phase, WorkerMachine
 from tests.libs.controller.builders import make_offer, request
 
 PAGES = Pages(10, 4, 1, 2, 3)

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 
 import grpc.aio
 
-from libs.pool.model import Endpoint
-from libs.pool.policy import FloorMode, PoolPolicy
-from libs.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
-from libs.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
-from libs.tunnel.grpc_carrier import Context, dial, serve_tunnel
+from segue.pool.model import Endpoint
+from segue.pool.policy import FloorMode, PoolPolicy
+from segue.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
+from segue.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
+from segue.tunnel.grpc_carrier import Context, dial, serve_tunnel
 from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until
 from tests.support.attach_server import SERVICE, attach_server
 

@@ -1,9 +1,9 @@
-"""Checks of the invariants listed in `libs/pool/README.md`, for a simulated pool."""
+"""Checks of the invariants listed in `libs/segue/pool/README.md`, for a simulated pool."""
 
 from collections import Counter
 from collections.abc import Callable
 
-from libs.pool.events import (
+from segue.pool.events import (
     BeginShutdown,
     CommitGeneration,
     DrainWorker,
@@ -13,11 +13,11 @@ from libs.pool.events import (
     SetPolicy,
     WriterEnded,
 )
-from libs.pool.generation import CommitObstacle
-from libs.pool.inventory import Contour, Transition
-from libs.pool.model import Cell, WriterId
-from libs.pool.replacement import ReplacementPhase
-from libs.tunnel import CloseReason
+from segue.pool.generation import CommitObstacle
+from segue.pool.inventory import Contour, Transition
+from segue.pool.model import Cell, WriterId
+from segue.pool.replacement import ReplacementPhase
+from segue.tunnel import CloseReason
 from tests.libs.pool.support.simulation import Simulation
 
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from random import Random
 
-from libs.pool.core import PoolCore
-from libs.pool.events import (
+from segue.pool.core import PoolCore
+from segue.pool.events import (
     CommitGeneration,
     Connected,
     DialAbandoned,
@@ -24,11 +24,11 @@ from libs.pool.events import (
     Tick,
     WriterEnded,
 )
-from libs.pool.inventory import Contour, WriterRecord
-from libs.pool.model import Endpoint, EndpointKey, Target, WriterId
-from libs.pool.policy import PoolPolicy
-from libs.tunnel import ChannelLimits, Closed, CloseReason, Registry, Route, TunnelEntry
-from libs.tunnel.channel import PutResult
+from segue.pool.inventory import Contour, WriterRecord
+from segue.pool.model import Endpoint, EndpointKey, Target, WriterId
+from segue.pool.policy import PoolPolicy
+from segue.tunnel import ChannelLimits, Closed, CloseReason, Registry, Route, TunnelEntry
+from segue.tunnel.channel import PutResult
 
 LOST = Closed(CloseReason.PEER_LOST)
 LIMITS = ChannelLimits(max_items=8, max_bytes=32, high_items=6, high_bytes=16, congested_s=2.0)

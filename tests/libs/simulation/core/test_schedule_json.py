@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from libs.simulation.core.schedule import ScheduleError
-from libs.simulation.core.schedule_json import parse, render
-from libs.simulation.fuzz.generate import generate
+from segue.simulation.core.schedule import ScheduleError
+from segue.simulation.core.schedule_json import parse, render
+from segue.simulation.fuzz.generate import generate
 
 WORKERS = [{"name": "w0"}]
 MINIMAL = {"name": "x", "settings": {"workers": WORKERS}, "requests": [{"name": "a"}]}

@@ -9,12 +9,12 @@ from itertools import product
 from typing import Any
 from unittest.mock import patch
 
-from libs.controller.discovery import Registry, Rejection
-from libs.controller.fences import Fence, FenceName, RouterFence, WorkerFence
-from libs.controller.protocol import DeclineReason
-from libs.controller.router import machine as router
-from libs.controller.worker import machine as worker
-from libs.simulation.fuzz.runner import run_seed
+from segue.controller.discovery import Registry, Rejection
+from segue.controller.fences import Fence, FenceName, RouterFence, WorkerFence
+from segue.controller.protocol import DeclineReason
+from segue.controller.router import machine as router
+from segue.controller.worker import machine as worker
+from segue.simulation.fuzz.runner import run_seed
 
 _MACHINES = {"router": router, "worker": worker}
 

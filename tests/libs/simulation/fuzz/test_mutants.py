@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from libs.simulation.fuzz.runner import run_seed
+from segue.simulation.fuzz.runner import run_seed
 from tests.libs.simulation.fuzz.mutants import EQUIVALENT, MUTANTS, mutants_reached_by
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.simulation.core.schedule import FaultKind
-from libs.simulation.core.schedule_json import parse, render
-from libs.simulation.fuzz.generate import generate
-from libs.simulation.fuzz.shrink import ddmin, shrink
-from libs.simulation.world import World
+from segue.simulation.core.schedule import FaultKind
+from segue.simulation.core.schedule_json import parse, render
+from segue.simulation.fuzz.generate import generate
+from segue.simulation.fuzz.shrink import ddmin, shrink
+from segue.simulation.world import World
 from tests.libs.simulation.fuzz.mutants import MUTANTS
 from tests.support.hash_seeds import outputs_with_hash_seeds
 

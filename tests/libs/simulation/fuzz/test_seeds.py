@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from cli.sim.files import load
-from libs.simulation.fuzz.generate import generate
-from libs.simulation.world import World
+from segue.simulation.fuzz.generate import generate
+from segue.simulation.world import World
+from segue_cli.sim.files import load
 from tests.support.paths import REPO_ROOT
 
 
@@ -27,7 +27,7 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
 def test_random_schedules_violate_no_invariant(soak: bool) -> None:
     seeds = 20_000 if soak else 300
     # The command forks a process per core, which is unsafe in a test process that has gRPC threads.
-    command = [sys.executable, "-m", "cli", "sim", "fuzz", "--json", "--start", "100000", "--seeds", str(seeds)]
+    command = [sys.executable, "-m", "segue_cli", "sim", "fuzz", "--json", "--start", "100000", "--seeds", str(seeds)]
     result = subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     summary = json.loads(result.stdout)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.simulation.traces.hit_rate import untimed_hit_rate
-from libs.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
+from segue.simulation.traces.hit_rate import untimed_hit_rate
+from segue.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
 
 SYNTHETIC, DYNAMO = "mooncake_synthetic_trace.jsonl", "dynamo_mooncake_trace_1000.jsonl"
 

@@ -8,10 +8,10 @@ from functools import cache
 
 import pytest
 
-from libs.simulation.traces.cluster import ReplayConfig
-from libs.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
-from libs.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from libs.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
+from segue.simulation.traces.cluster import ReplayConfig
+from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
+from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
+from segue.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from libs.simulation.traces.trace_file import TraceError, read_trace
+from segue.simulation.traces.trace_file import TraceError, read_trace
 
 
 def line(**changes: object) -> str:

@@ -6,10 +6,10 @@ import math
 
 import pytest
 
-from libs.simulation.traces.cache import ClusterStorage, TieredCache
-from libs.simulation.traces.costs import DEFAULT_COSTS, TierSet
-from libs.simulation.traces.trace_file import TraceRequest
-from libs.simulation.traces.worker import Job, Worker
+from segue.simulation.traces.cache import ClusterStorage, TieredCache
+from segue.simulation.traces.costs import DEFAULT_COSTS, TierSet
+from segue.simulation.traces.trace_file import TraceRequest
+from segue.simulation.traces.worker import Job, Worker
 
 
 def make_job(tokens: int, output: int = 1, at_ms: float = 0.0, first_block: int = 0) -> Job:

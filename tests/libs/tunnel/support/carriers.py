@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import ClassVar
 
-from libs.tunnel import CarrierLostError
+from segue.tunnel import CarrierLostError
 
 # Maps a written frame to the frames that the peer receives, to simulate corruption, loss or reordering.
 Edit = Callable[[bytes], list[bytes]]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import grpc.aio
 
-from libs.tunnel import (
+from segue.tunnel import (
     ChannelLimits,
     Closed,
     CloseReason,
@@ -24,7 +24,7 @@ from libs.tunnel import (
     TunnelConfig,
     never_merge,
 )
-from libs.tunnel.grpc_carrier import Carrier, Context, dial, serve_tunnel
+from segue.tunnel.grpc_carrier import Carrier, Context, dial, serve_tunnel
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
 from tests.support.attach_server import SERVICE, attach_server
 from tests.support.fault_proxy import FaultProxy

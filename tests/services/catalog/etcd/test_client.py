@@ -9,10 +9,9 @@ import pytest
 from aetcd import rpc
 from aetcd.rpc import rpc_pb2_grpc
 
-from cli.embedded.etcd import EtcdServer
-from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.errors import EtcdCompactedError, EtcdLeaseError, EtcdUnavailableError
-from services.catalog.etcd.transaction import (
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdCompactedError, EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Exists,
     Get,
@@ -22,7 +21,8 @@ from services.catalog.etcd.transaction import (
     Unchanged,
     prefix_end,
 )
-from services.catalog.parallel import batched
+from segue_catalog.parallel import batched
+from segue_cli.embedded.etcd import EtcdServer
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.support.fault_proxy import FaultProxy
 

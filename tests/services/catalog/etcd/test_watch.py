@@ -14,11 +14,11 @@ import pytest
 from aetcd import rpc
 from aetcd.rpc import rpc_pb2_grpc
 
-from cli.embedded.etcd import EtcdServer
-from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.errors import EtcdError
-from services.catalog.etcd.transaction import Delete, GetPrefix, Put
-from services.catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, WatchEvent, watch_prefix
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.etcd.transaction import Delete, GetPrefix, Put
+from segue_catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, WatchEvent, watch_prefix
+from segue_cli.embedded.etcd import EtcdServer
 from tests.services.catalog.support.etcd_servers import DisposableEtcd, disposable_etcd, etcd_client
 from tests.services.catalog.support.server import TIMEOUT_S, until
 from tests.support.fault_proxy import FaultProxy

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.errors import ContendedError
-from services.catalog.facts.access import MAX_ATTEMPTS, retry_on_conflict
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.errors import ContendedError
+from segue_catalog.facts.access import MAX_ATTEMPTS, retry_on_conflict
 from tests.services.catalog.support.memory_catalog import TENANTS, BeforeRequest, MemoryCatalog, chain_of
 
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import common_pb2
-from services.catalog.facts.decisions import batch_may_match, encode_batch, record_matches
-from services.catalog.parallel import batched
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import common_pb2
+from segue_catalog.facts.decisions import batch_may_match, encode_batch, record_matches
+from segue_catalog.parallel import batched
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field
 
 WORKERS = ("w0", "w1", "w2")

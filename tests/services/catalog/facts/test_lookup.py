@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.chain import CHUNK_TOKENS
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.contracts.v1 import catalog_pb2 as pb
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hashes, hex_id, make_tokens
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog
 from tests.services.catalog.support.server import VOLUME, RunningCatalog, found_hashes, invalid_field

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2 as pb
 from tests.services.catalog.support.factories import hex_id, make_model, registration
 from tests.services.catalog.support.server import RunningCatalog, expect_error
 

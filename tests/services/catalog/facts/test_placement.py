@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.transaction import GetPrefix, Put
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.transaction import GetPrefix, Put
 from tests.services.catalog.support.factories import FULL, TOKENS, WINDOWED, Tenant, hashes, hex_id, make_tokens
 from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, invalid_field
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import ObjectStat
-from services.catalog.etcd.transaction import Delete
-from services.catalog.parallel import gather
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.client import ObjectStat
+from segue_catalog.etcd.transaction import Delete
+from segue_catalog.parallel import gather
 from tests.services.catalog.support.factories import (
     DAY_MS,
     FULL,

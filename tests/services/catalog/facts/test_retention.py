@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.facts.retention import ChunkUsage
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.facts.retention import ChunkUsage
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant, hashes, hex_id
 from tests.services.catalog.support.server import RunningCatalog, invalid_field
 

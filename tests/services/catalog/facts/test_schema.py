@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2 as pb
 from tests.services.catalog.support.factories import DAY_MS, FULL, OTHER_TOKENS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable
 import pytest
 from aetcd import rpc
 
-from cli.embedded.polling import poll
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.transaction import Put
-from services.catalog.facts.endpoints import map_hash
-from services.catalog.server import unix_ms
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.transaction import Put
+from segue_catalog.facts.endpoints import map_hash
+from segue_catalog.server import unix_ms
+from segue_cli.embedded.polling import poll
 from tests.services.catalog.support.factories import make_model, registration
 from tests.services.catalog.support.server import (
     TIMEOUT_S,

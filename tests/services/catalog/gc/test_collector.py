@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import Upload
-from libs.s3.errors import StoreDeniedError, StoreUnavailableError
-from services.catalog.errors import CollectionInterruptedError, CollectionRunningError
-from services.catalog.etcd.errors import EtcdUnavailableError
-from services.catalog.gc.collector import collect_periodically
-from services.catalog.gc.run import Step
-from services.catalog.server import unix_ms
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.client import Upload
+from segue.s3.errors import StoreDeniedError, StoreUnavailableError
+from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
+from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.gc.collector import collect_periodically
+from segue_catalog.gc.run import Step
+from segue_catalog.server import unix_ms
 from tests.services.catalog.support.crashing_collector import crashing_collector
 from tests.services.catalog.support.factories import (
     DAY_MS,

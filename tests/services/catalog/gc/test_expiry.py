@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.facts.garbage import TOMBSTONE_MS
-from services.catalog.facts.schema import last_part
-from services.catalog.gc.marking import ChunkInfo, expire_owner, mark
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.facts.garbage import TOMBSTONE_MS
+from segue_catalog.facts.schema import last_part
+from segue_catalog.gc.marking import ChunkInfo, expire_owner, mark
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.memory_stores import MemoryObject

@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from services.catalog.errors import CollectionInterruptedError
-from services.catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
-from services.catalog.facts.schema import Keys
-from services.catalog.gc.lock import collection_lock
+from segue_catalog.errors import CollectionInterruptedError
+from segue_catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.facts.schema import Keys
+from segue_catalog.gc.lock import collection_lock
 from tests.services.catalog.support.memory_stores import EtcdState, MemoryEtcd
 from tests.services.catalog.support.server import until
 

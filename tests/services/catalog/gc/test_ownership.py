@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
 from tests.services.catalog.support.factories import DAY_MS
 from tests.services.catalog.support.memory_catalog import (
     FINGERPRINT,

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.errors import CollectionRunningError
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.errors import CollectionRunningError
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS
 from tests.services.catalog.support.memory_catalog import SEQUENCES, MemoryCatalog, SimulatedCrash, chain_of
 from tests.services.catalog.support.memory_stores import Hook

@@ -10,9 +10,9 @@ from functools import partial
 
 import pytest
 
-from services.catalog.errors import CollectionInterruptedError, CollectionRunningError
-from services.catalog.facts.replicas import set_replicas
-from services.catalog.gc.lock import collection_lock
+from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
+from segue_catalog.facts.replicas import set_replicas
+from segue_catalog.gc.lock import collection_lock
 from tests.services.catalog.support.factories import DAY_MS, FULL, HOUR_MS, hashes, make_tokens
 from tests.services.catalog.support.memory_catalog import (
     FINGERPRINT,

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.transaction import DeletePrefix
-from services.catalog.facts.garbage import GarbageObject, garbage_write
-from services.catalog.server import unix_ms
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.transaction import DeletePrefix
+from segue_catalog.facts.garbage import GarbageObject, garbage_write
+from segue_catalog.server import unix_ms
 from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, hex_id, object_keys
 from tests.services.catalog.support.server import RunningCatalog, job_result
 
@@ -26,7 +26,7 @@ def rejections(result: pb.RebuildResponse) -> dict[str, str]:
 async def test_rebuild_restores_identical_records_and_is_idempotent(
     catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch, first_read_bytes: int
 ) -> None:
-    monkeypatch.setattr("services.catalog.gc.rebuild._HEADER_READ_BYTES", first_read_bytes)
+    monkeypatch.setattr("segue_catalog.gc.rebuild._HEADER_READ_BYTES", first_read_bytes)
     catalog.clock.fixed_ms = unix_ms()
     await catalog.checkpoint(tenant, TOKENS)
     await catalog.checkpoint(tenant, OTHER_TOKENS)

@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.s3.client import ObjectStat
-from libs.s3.errors import StoreUnavailableError
-from services.catalog.gc.ownership import MARKER_KEY, BucketOwnership
-from services.catalog.gc.run import Step
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.client import ObjectStat
+from segue.s3.errors import StoreUnavailableError
+from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue_catalog.gc.run import Step
 from tests.services.catalog.support.crashing_collector import crashing_collector
 from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, make_tokens, object_keys
 from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, invalid_field, job_result

@@ -19,11 +19,11 @@ from contextlib import asynccontextmanager
 
 from prometheus_client import CollectorRegistry
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.gc.run import Run, Step
-from services.catalog.metrics import CatalogMetrics
-from services.catalog.server import create_clients, create_servicer
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.gc.run import Run, Step
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.server import create_clients, create_servicer
+from segue_catalog.settings import CatalogSettings
 from tests.services.catalog.support.server import TIMEOUT_S, RunningCatalog, job_result
 from tests.support.paths import REPO_ROOT
 

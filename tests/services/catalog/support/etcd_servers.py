@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from aetcd import rpc
 
-from cli.certificates import Authority
-from cli.embedded.children import Child, ChildSpec, Supervisor
-from cli.embedded.etcd import EtcdServer, find_etcd
-from cli.embedded.polling import poll
-from cli.embedded.ports import free_ports
-from services.catalog.etcd.client import EtcdClient, Tls
-from services.catalog.etcd.errors import EtcdUnavailableError
-from services.catalog.etcd.transaction import prefix_end
+from segue_catalog.etcd.client import EtcdClient, Tls
+from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.etcd.transaction import prefix_end
+from segue_cli.certificates import Authority
+from segue_cli.embedded.children import Child, ChildSpec, Supervisor
+from segue_cli.embedded.etcd import EtcdServer, find_etcd
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.ports import free_ports
 
 
 class DisposableEtcd:

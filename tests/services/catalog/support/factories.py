@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from libs.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
-from libs.continuation.hashing import pack_tokens
-from libs.continuation.keys import ObjectKey
-from libs.continuation.layout import LayerGroup
-from libs.continuation.object_format import ObjectMetadata
-from libs.continuation.objects import encode_object
-from libs.continuation.tenancy import owner
-from libs.contracts.segue.v1 import catalog_pb2 as pb
+from segue.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
+from segue.continuation.hashing import pack_tokens
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import LayerGroup
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import encode_object
+from segue.continuation.tenancy import owner
+from segue.contracts.v1 import catalog_pb2 as pb
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

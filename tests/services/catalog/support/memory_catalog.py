@@ -8,14 +8,14 @@ from functools import cache
 
 from prometheus_client import CollectorRegistry
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.service.errors import ServiceError
-from services.catalog.api.servicer import CatalogServicer
-from services.catalog.etcd.transaction import Put
-from services.catalog.facts.schema import ChunkRecordKind, Keys, encode_proto, last_part
-from services.catalog.metrics import CatalogMetrics
-from services.catalog.server import create_servicer
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.service.errors import ServiceError
+from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.etcd.transaction import Put
+from segue_catalog.facts.schema import ChunkRecordKind, Keys, encode_proto, last_part
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.server import create_servicer
+from segue_catalog.settings import CatalogSettings
 from tests.services.catalog.support.factories import DAY_MS, Tenant, make_model, make_tokens, object_keys
 from tests.services.catalog.support.memory_stores import EtcdState, Hook, MemoryEtcd, MemoryObject, MemoryStore, no_hook
 from tests.services.catalog.support.server import job_result

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
-from libs.s3.client import ListedObject, ObjectStat, Upload
-from libs.s3.settings import S3Config
-from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import (
+from segue.s3.client import ListedObject, ObjectStat, Upload
+from segue.s3.settings import S3Config
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
     Delete,
@@ -29,7 +29,7 @@ from services.catalog.etcd.transaction import (
     TxnResult,
     Unchanged,
 )
-from services.catalog.gc.lock import LEASE_TTL_S
+from segue_catalog.gc.lock import LEASE_TTL_S
 
 Hook = Callable[[], Awaitable[None]]
 _PAGE_SIZE = 3

@@ -12,23 +12,23 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
-from cli.embedded.minio import MinioServer
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.s3.async_client import AsyncS3Client
-from libs.service.channel import open_channel
-from libs.service.errors import read_error
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
-from services.catalog.api.servicer import CatalogServicer
-from services.catalog.etcd.client import EtcdClient
-from services.catalog.etcd.transaction import MAX_OPERATIONS, Put
-from services.catalog.facts.schema import Keys, encode_proto
-from services.catalog.gc.ownership import MARKER_KEY
-from services.catalog.metrics import CatalogMetrics
-from services.catalog.parallel import batched, gather
-from services.catalog.server import create_clients, create_servicer, unix_ms
-from services.catalog.settings import CatalogSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.s3.async_client import AsyncS3Client
+from segue.service.channel import open_channel
+from segue.service.errors import read_error
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, Put
+from segue_catalog.facts.schema import Keys, encode_proto
+from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.parallel import batched, gather
+from segue_catalog.server import create_clients, create_servicer, unix_ms
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.factories import Tenant, hashes, make_model, object_keys, registration
 
 TIMEOUT_S = 60.0

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from services.ingress.anthropic.blocks import thinking_signature
-from services.ingress.anthropic.conversation import to_conversation
-from services.ingress.anthropic.request_fields import MessagesBody
-from services.ingress.errors import ApiError
-from services.ingress.http.fields import parse_body
-from services.ingress.text.messages import Conversation, Message, Tool, ToolCall
+from segue_ingress.anthropic.blocks import thinking_signature
+from segue_ingress.anthropic.conversation import to_conversation
+from segue_ingress.anthropic.request_fields import MessagesBody
+from segue_ingress.errors import ApiError
+from segue_ingress.http.fields import parse_body
+from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
 CALL = {"type": "tool_use", "id": "toolu_1", "name": "f", "input": {"city": "Köln"}, "caller": {"type": "direct"}}
 RESULT = {"type": "tool_result", "tool_use_id": "toolu_1"}

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from libs.tunnel import CloseReason
+from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level

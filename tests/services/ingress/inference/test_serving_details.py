@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from libs.contracts.segue.v1.common_pb2 import FinishReason, Tier, TierTokens, Timings, Usage
-from libs.contracts.segue.v1.router_pb2 import AttemptReport, CompletedDelivery, TokensDelivery
-from libs.tunnel import CloseReason
+from segue.contracts.v1.common_pb2 import FinishReason, Tier, TierTokens, Timings, Usage
+from segue.contracts.v1.router_pb2 import AttemptReport, CompletedDelivery, TokensDelivery
+from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import RouterCall
 from tests.services.ingress.support.harness import running
 

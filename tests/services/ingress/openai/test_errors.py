@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from libs.contracts.segue.v1.router_pb2 import CancelledDelivery
+from segue.contracts.v1.router_pb2 import CancelledDelivery
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import Harness, parse_events, running
 from tests.services.ingress.support.models import CONTEXT, byte_level

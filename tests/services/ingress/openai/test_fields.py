@@ -16,9 +16,9 @@ import httpx
 import pytest
 from typing_extensions import get_type_hints, is_typeddict
 
-from services.ingress.http.fields import IGNORED_FIELDS_HEADER
-from services.ingress.openai.chat_fields import ChatBody
-from services.ingress.openai.completions import CompletionBody
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
+from segue_ingress.openai.chat_fields import ChatBody
+from segue_ingress.openai.completions import CompletionBody
 from tests.services.ingress.support.fakes import generates
 from tests.services.ingress.support.harness import Harness, parse_events, running
 from tests.services.ingress.support.models import EOS, byte_level, write_folder

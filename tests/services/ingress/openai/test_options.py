@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from services.ingress.http.fields import IGNORED_FIELDS_HEADER
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import Harness, parse_events, running, streamed_text
 from tests.services.ingress.support.models import BOS, CONTEXT, EOS, byte_level, write_folder

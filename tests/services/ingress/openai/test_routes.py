@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from libs.continuation.tenancy import salt
+from segue.continuation.tenancy import salt
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import SECRET, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import BOS, END, EOS, byte_level

@@ -10,9 +10,9 @@ from typing import Any
 
 import grpc
 
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_grpc
-from libs.contracts.segue.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, Usage
-from libs.contracts.segue.v1.router_pb2 import (
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_grpc
+from segue.contracts.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, Usage
+from segue.contracts.v1.router_pb2 import (
     AttachMessage,
     AttemptReport,
     CompletedDelivery,
@@ -21,8 +21,8 @@ from libs.contracts.segue.v1.router_pb2 import (
     GenerateRequest,
     TokensDelivery,
 )
-from libs.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
-from libs.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
+from segue.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
+from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
 
 SERVICE = "segue.v1.Router"
 VARIANT = "ab" * 32

@@ -13,9 +13,9 @@ from typing import Any
 
 import httpx
 
-from libs.service.lifecycle import Service
-from services.ingress.server import Ingress, assemble
-from services.ingress.settings import IngressSettings
+from segue.service.lifecycle import Service
+from segue_ingress.server import Ingress, assemble
+from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
 
 SECRET = "5e" * 32

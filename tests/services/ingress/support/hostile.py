@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from services.ingress.http.json_limits import MAX_NODES, MAX_VALUES
+from segue_ingress.http.json_limits import MAX_NODES, MAX_VALUES
 from tests.services.ingress.support.fakes import Script, fake_catalog, fake_router
 from tests.services.ingress.support.process import start_ingress
 

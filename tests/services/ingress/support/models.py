@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
-from services.ingress.text.detokenizer import TokenBytes
+from segue_ingress.text.detokenizer import TokenBytes
 
 SPECIALS = ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>", "<end_of_turn>")
 EOS, BOS, START, END = 1, 2, 4, 5

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tokenizers import AddedToken, Tokenizer
 
-from services.ingress.text.model_files import GEMMA_TEMPLATE, ModelFiles
-from services.ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFiles
+from segue_ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.models import EOS, byte_level
 
 HERMES = """

@@ -12,8 +12,8 @@ import grpc
 import httpx
 import pytest
 
-from libs.contracts.segue.v1.common_pb2 import FINISH_REASON_LENGTH
-from services.ingress.tenants import Tenants
+from segue.contracts.v1.common_pb2 import FINISH_REASON_LENGTH
+from segue_ingress.tenants import Tenants
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, running
 
@@ -33,7 +33,7 @@ APIS = {
 
 @pytest.fixture
 async def harness(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
-    monkeypatch.setattr("services.ingress.server.Tenants", partial(Tenants, clock=lambda: 0.0))
+    monkeypatch.setattr("segue_ingress.server.Tenants", partial(Tenants, clock=lambda: 0.0))
     (tmp_path / "keys.toml").write_text(KEYS)
     async with running(folder, generates(OUTPUT, batch=5), keys_file=tmp_path / "keys.toml") as harness:
         harness.http.headers["x-api-key"] = "a1"

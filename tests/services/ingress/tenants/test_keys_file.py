@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from services.ingress.tenants.keys_file import KeysFileError, Limits, parse
+from segue_ingress.tenants.keys_file import KeysFileError, Limits, parse
 
 DIGEST = hashlib.sha256(b"sk-1").hexdigest()
 

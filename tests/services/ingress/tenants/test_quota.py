@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.ingress.errors import ApiError
-from services.ingress.tenants.keys_file import Limits
-from services.ingress.tenants.quota import Quota, RateLimitCounters
+from segue_ingress.errors import ApiError
+from segue_ingress.tenants.keys_file import Limits
+from segue_ingress.tenants.quota import Quota, RateLimitCounters
 
 
 class Client:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from libs.continuation.errors import IdentityError
-from libs.continuation.tenancy import salt
-from services.ingress.errors import ApiError
-from services.ingress.tenants import Tenants
-from services.ingress.tenants.keys_file import KeysFileError, key_digest
+from segue.continuation.errors import IdentityError
+from segue.continuation.tenancy import salt
+from segue_ingress.errors import ApiError
+from segue_ingress.tenants import Tenants
+from segue_ingress.tenants.keys_file import KeysFileError, key_digest
 
 SECRET = bytes(range(32))
 

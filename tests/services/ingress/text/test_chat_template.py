@@ -10,10 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from services.ingress.text.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
-from services.ingress.text.messages import Conversation, Message
-from services.ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
-from services.ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
+from segue_ingress.text.messages import Conversation, Message
+from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
+from segue_ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.models import BOS, END, EOS, START, byte_level, write_folder
 
 CHATML = (

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import normalizers
 
-from services.ingress.text.chat_prompt import build_chat_prompt
-from services.ingress.text.messages import Conversation, Message, Tool, ToolCall
-from services.ingress.text.token_cache import CacheScope, TokenCache
-from services.ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.chat_prompt import build_chat_prompt
+from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
+from segue_ingress.text.token_cache import CacheScope, TokenCache
+from segue_ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.models import byte_fallback, byte_level, decode
 from tests.services.ingress.support.tool_templates import (
     TEMPLATES,

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models
 
-from services.ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError
-from services.ingress.text.output import OutputText
-from services.ingress.text.stop_strings import StopMatcher
+from segue_ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError
+from segue_ingress.text.output import OutputText
+from segue_ingress.text.stop_strings import StopMatcher
 from tests.services.ingress.support.models import END, byte_fallback, byte_level, decode
 
 BYTE_LEVEL, BYTE_FALLBACK = byte_level(), byte_fallback()

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import AddedToken
 
-from services.ingress.text.chat_prompt import build_chat_prompt, cache_turn
-from services.ingress.text.messages import Conversation, Message
-from services.ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
-from services.ingress.text.tokenizer import ModelTokenizer, _split_pattern
+from segue_ingress.text.chat_prompt import build_chat_prompt, cache_turn
+from segue_ingress.text.messages import Conversation, Message
+from segue_ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
+from segue_ingress.text.tokenizer import ModelTokenizer, _split_pattern
 from tests.services.ingress.support.models import END, byte_level, decode, write_folder
 
 SCOPE = CacheScope("a", "m")

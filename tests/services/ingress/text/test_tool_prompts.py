@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from services.ingress.errors import ApiError
-from services.ingress.text.jinja import TemplateRenderError
-from services.ingress.text.messages import Conversation, Message, Tool, ToolCall
-from services.ingress.text.model_files import ModelFilesError
-from services.ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.errors import ApiError
+from segue_ingress.text.jinja import TemplateRenderError
+from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
+from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.tokenizer import ModelTokenizer
 from tests.services.ingress.support.models import byte_level, write_folder
 from tests.services.ingress.support.tool_templates import (
     HERMES,

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from services.ingress.text.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
-from services.ingress.text.messages import Conversation, Message, Tool, ToolCall, TurnTokens
-from services.ingress.text.token_cache import CacheScope, TokenCache
+from segue_ingress.text.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
+from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall, TurnTokens
+from segue_ingress.text.token_cache import CacheScope, TokenCache
 from tests.services.ingress.support.models import EOS
 from tests.services.ingress.support.tool_templates import (
     HERMES,

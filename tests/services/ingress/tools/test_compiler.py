@@ -8,10 +8,10 @@ from functools import reduce
 
 import pytest
 
-from services.ingress.errors import ApiError
-from services.ingress.tools.compiler import GrammarCompiler
-from services.ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
-from services.ingress.tools.plan import OutputPlan
+from segue_ingress.errors import ApiError
+from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+from segue_ingress.tools.plan import OutputPlan
 from tests.support.hostile_schemas import exponential, reference_chain
 
 HARMLESS = OutputPlan(constraint=Regex("harmless"))

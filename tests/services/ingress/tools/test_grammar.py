@@ -15,11 +15,11 @@ from llguidance import LLMatcher, LLTokenizer
 from pydantic import BaseModel, Field
 from tokenizers import AddedToken
 
-from services.ingress.tools.compiler import GrammarCompiler
-from services.ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
-from services.ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat, ReasoningFormat
-from services.ingress.tools.grammar import MAX_CALLS
-from services.ingress.tools.plan import OutputPlan
+from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat, ReasoningFormat
+from segue_ingress.tools.grammar import MAX_CALLS
+from segue_ingress.tools.plan import OutputPlan
 from tests.services.ingress.support.models import EOS, byte_level
 
 Accepts = Callable[[OutputPlan, str], Awaitable[bool]]

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from services.ingress.tools.constraints import JsonSchema
-from services.ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
-from services.ingress.tools.formats import (
+from segue_ingress.tools.constraints import JsonSchema
+from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.formats import (
     CALL_FORMATS,
     HERMES,
     LLAMA3,
@@ -23,8 +23,8 @@ from services.ingress.tools.formats import (
     CallFormat,
     ReasoningFormat,
 )
-from services.ingress.tools.parser import OutputParser
-from services.ingress.tools.plan import OutputPlan
+from segue_ingress.tools.parser import OutputParser
+from segue_ingress.tools.plan import OutputPlan
 
 THINK = ReasoningFormat("<think>", "</think>")
 PLAN = OutputPlan(tools={"f": JsonSchema({}), "g": JsonSchema({})}, reasoning=THINK)

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.contracts.segue.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, TokenLogprobs, Usage
-from libs.contracts.segue.v1.router_pb2 import AttachMessage, CancelRequest, CompletedDelivery, Delivery, TokensDelivery
-from libs.controller.wire.merging import merge_deliveries
-from services.ingress.upstream.progress import DeliveryGapError, Progress
+from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, TokenLogprobs, Usage
+from segue.contracts.v1.router_pb2 import AttachMessage, CancelRequest, CompletedDelivery, Delivery, TokensDelivery
+from segue.controller.wire.merging import merge_deliveries
+from segue_ingress.upstream.progress import DeliveryGapError, Progress
 
 REQUEST = GenerationRequest(
     request_id="r", tokens=[9, 8, 7], output_start=3, max_new_tokens=10, stop_token_ids=[1], sampling=Sampling(seed=4)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from libs.contracts.segue.v1.common_pb2 import FinishReason
-from libs.contracts.segue.v1.router_pb2 import CompletedDelivery, TokensDelivery
-from libs.tunnel import CloseReason
+from segue.contracts.v1.common_pb2 import FinishReason
+from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
+from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import VARIANT, RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import END, byte_level

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from libs.backoff import Backoff
-from libs.service.transport import Transport
-from libs.tunnel import Registry
-from services.ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
+from segue.backoff import Backoff
+from segue.service.transport import Transport
+from segue.tunnel import Registry
+from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 from tests.services.ingress.support.fakes import fake_router, generates
 from tests.services.ingress.support.harness import eventually
 
@@ -88,7 +88,7 @@ async def test_redials_back_off_with_full_jitter(monkeypatch: pytest.MonkeyPatch
         return 0.0
 
     monkeypatch.setattr(Backoff, "delay_s", record_delay)
-    monkeypatch.setattr("services.ingress.upstream.router_tunnels._STABLE_AFTER_S", 600)
+    monkeypatch.setattr("segue_ingress.upstream.router_tunnels._STABLE_AFTER_S", 600)
     async with Registry() as registry:
         tunnels = RouterTunnels(["127.0.0.1:1"], Transport(), registry, dns_refresh_s=60)
         running = asyncio.create_task(tunnels.run())

@@ -7,9 +7,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from libs.contracts.segue.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
-from libs.contracts.segue.v1.router_pb2 import AttemptReport, TokensDelivery
-from services.ingress.upstream.progress import Progress
+from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.contracts.v1.router_pb2 import AttemptReport, TokensDelivery
+from segue_ingress.upstream.progress import Progress
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import running
 from tests.services.ingress.support.models import byte_level

@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from libs.contracts.segue.v1 import router_pb2
-from libs.controller.protocol import (
+from segue.contracts.v1 import router_pb2
+from segue.controller.protocol import (
     CancelledDelivery,
     CancelRequest,
     ErrorDelivery,
@@ -16,7 +16,7 @@ from libs.controller.protocol import (
     StatusCode,
     UnknownMessage,
 )
-from libs.tunnel import Closed, CloseReason, RouteClosedError
+from segue.tunnel import Closed, CloseReason, RouteClosedError
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, TIMINGS, Job
 from tests.services.router.support.harness import Stream, eventually, ingress_to, request, running, slow_ingress, status

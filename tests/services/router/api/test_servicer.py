@@ -10,10 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
-from libs.continuation.chain import plan, root
-from libs.contracts.segue.v1 import common_pb2, router_pb2
-from libs.controller.protocol import Resident, Tier, TierCost
-from libs.service.errors import read_error
+from segue.continuation.chain import plan, root
+from segue.contracts.v1 import common_pb2, router_pb2
+from segue.controller.protocol import Resident, Tier, TierCost
+from segue.service.errors import read_error
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job
 from tests.services.router.support.harness import Harness, eventually, request, running, status

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from libs.continuation.chain import plan, root
-from libs.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
+from segue.continuation.chain import plan, root
+from segue.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job
 from tests.services.router.support.harness import Harness, eventually, request, running

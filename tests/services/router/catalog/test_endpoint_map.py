@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.controller.protocol import CompletedDelivery
-from libs.tunnel import CloseReason
+from segue.controller.protocol import CompletedDelivery
+from segue.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import eventually, request, running
 

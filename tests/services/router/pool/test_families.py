@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2, router_pb2
-from libs.controller.discovery import Rejection
-from libs.pool.inventory import Contour
-from libs.tunnel import Registry
+from segue.contracts.v1 import catalog_pb2, router_pb2
+from segue.controller.discovery import Rejection
+from segue.pool.inventory import Contour
+from segue.tunnel import Registry
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker
 from tests.services.router.support.harness import Harness, eventually, request, running

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2
-from libs.controller.protocol import ErrorDelivery, StatusCode
-from libs.service.access import Role
-from libs.tunnel import CloseReason
+from segue.contracts.v1 import catalog_pb2
+from segue.controller.protocol import ErrorDelivery, StatusCode
+from segue.service.access import Role
+from segue.tunnel import CloseReason
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job, scripted_worker

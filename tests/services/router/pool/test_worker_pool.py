@@ -10,15 +10,15 @@ from typing import Any
 import grpc
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2, router_pb2
-from libs.controller.discovery import Rejection
-from libs.controller.protocol import ErrorDelivery, StatusCode
-from libs.controller.router.effects import Outcome
-from libs.pool.policy import PoolPolicy
-from libs.service.errors import read_error
-from libs.service.settings import SettingsError, load
-from libs.tunnel import CloseReason
-from services.router.settings import RouterSettings
+from segue.contracts.v1 import catalog_pb2, router_pb2
+from segue.controller.discovery import Rejection
+from segue.controller.protocol import ErrorDelivery, StatusCode
+from segue.controller.router.effects import Outcome
+from segue.pool.policy import PoolPolicy
+from segue.service.errors import read_error
+from segue.service.settings import SettingsError, load
+from segue.tunnel import CloseReason
+from segue_router.settings import RouterSettings
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker

@@ -8,8 +8,8 @@ from typing import Any
 
 import grpc
 
-from libs.contracts.segue.v1 import worker_pb2, worker_pb2_grpc
-from libs.service.transport import Transport
+from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
+from segue.service.transport import Transport
 from tests.services.router.support.fake_worker import token
 from tests.services.router.support.pki import bind
 

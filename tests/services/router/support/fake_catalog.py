@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from libs.continuation.chain import chunks_after, root, tails_after
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.service.transport import Transport
+from segue.continuation.chain import chunks_after, root, tails_after
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.service.transport import Transport
 from tests.services.router.support.pki import bind
 
 FINGERPRINT = "ab" * 32

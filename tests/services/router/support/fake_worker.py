@@ -13,8 +13,8 @@ from typing import Any
 
 import grpc
 
-from libs.contracts.segue.v1 import catalog_pb2
-from libs.controller.protocol import (
+from segue.contracts.v1 import catalog_pb2
+from segue.controller.protocol import (
     Cancel,
     DeclineReason,
     Delta,
@@ -35,9 +35,9 @@ from libs.controller.protocol import (
     TunnelValue,
     Usage,
 )
-from libs.controller.wire.codec import TunnelCodec
-from libs.service.transport import Transport
-from libs.tunnel import (
+from segue.controller.wire.codec import TunnelCodec
+from segue.service.transport import Transport
+from segue.tunnel import (
     Closed,
     CloseReason,
     Handlers,
@@ -48,7 +48,7 @@ from libs.tunnel import (
     Tunnel,
     TunnelClosedError,
 )
-from libs.tunnel.grpc_carrier import Carrier, serve_tunnel
+from segue.tunnel.grpc_carrier import Carrier, serve_tunnel
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.pki import bind
 from tests.support.attach_server import attach_server

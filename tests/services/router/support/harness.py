@@ -11,8 +11,8 @@ from typing import Any
 
 import grpc
 
-from libs.contracts.segue.v1 import pool_pb2, router_pb2, router_pb2_grpc
-from libs.controller.protocol import (
+from segue.contracts.v1 import pool_pb2, router_pb2, router_pb2_grpc
+from segue.controller.protocol import (
     CancelledDelivery,
     CancelRequest,
     CompletedDelivery,
@@ -22,17 +22,17 @@ from libs.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from libs.controller.router.effects import TimerKind
-from libs.controller.wire.codec import AttachCodec
-from libs.service.access import Role
-from libs.service.channel import open_channel
-from libs.service.lifecycle import Service
-from libs.service.transport import Transport
-from libs.tunnel import ChannelLimits, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
-from libs.tunnel.grpc_carrier import dial
-from services.router.clock import now_ms
-from services.router.server import Router
-from services.router.settings import RouterSettings
+from segue.controller.router.effects import TimerKind
+from segue.controller.wire.codec import AttachCodec
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.lifecycle import Service
+from segue.service.transport import Transport
+from segue.tunnel import ChannelLimits, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
+from segue.tunnel.grpc_carrier import dial
+from segue_router.clock import now_ms
+from segue_router.server import Router
+from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import FINGERPRINT, FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import TIMEOUT_S, Script, ScriptedWorker, scripted_worker, token
 from tests.services.router.support.pki import Identity, plain

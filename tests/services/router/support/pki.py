@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import grpc
 
-from libs.service.access import Role
-from libs.service.transport import Transport
+from segue.service.access import Role
+from segue.service.transport import Transport
 
 Identity = Callable[[Role], Transport]
 """Returns the TLS configuration of a role."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from libs.contracts.segue.v1 import router_pb2
-from libs.controller.protocol import (
+from segue.contracts.v1 import router_pb2
+from segue.controller.protocol import (
     AssignmentId,
     Candidate,
     DeclineReason,
@@ -18,8 +18,8 @@ from libs.controller.protocol import (
     StatusCode,
     Tier,
 )
-from libs.controller.router.effects import CloseRoute, Outcome, SendOffer
-from libs.tunnel import CloseReason
+from segue.controller.router.effects import CloseRoute, Outcome, SendOffer
+from segue.tunnel import CloseReason
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running

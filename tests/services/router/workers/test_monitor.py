@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     ResultStatus,
 )
 from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker

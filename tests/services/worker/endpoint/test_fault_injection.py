@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     GenerationRequest,
 )
-from services.worker.endpoint.fault_injection import crash_if_triggered
+from segue_worker.endpoint.fault_injection import crash_if_triggered
 
 
 @pytest.mark.parametrize(

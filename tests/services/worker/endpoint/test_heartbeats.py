@@ -8,17 +8,17 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     Gone,
     Heartbeat,
     Tier,
 )
-from services.worker.engines.base import Engine
-from services.worker.kv_transfer.base import (
+from segue_worker.engines.base import Engine
+from segue_worker.kv_transfer.base import (
     RamChanges,
     RamChunk,
 )
-from services.worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.null import NullStorage
 from tests.services.worker.harness import (
     EPOCH,
     connect,

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from libs.contracts.segue.v1 import worker_pb2
-from libs.controller.protocol import AssignmentId, Cancel, Delta, ElectTunnel, Heartbeat, SnapshotRequest
-from libs.controller.wire.convert import to_proto
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
-from libs.tunnel import Tunnel
-from services.worker.server import SERVICE
+from segue.contracts.v1 import worker_pb2
+from segue.controller.protocol import AssignmentId, Cancel, Delta, ElectTunnel, Heartbeat, SnapshotRequest
+from segue.controller.wire.convert import to_proto
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue.tunnel import Tunnel
+from segue_worker.server import SERVICE
 from tests.services.worker.harness import CODEC, EPOCH, Exchange, RunningWorker, connect, running
 from tests.support.hostile_peer import (
     TIMEOUT_S,

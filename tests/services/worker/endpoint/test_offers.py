@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     Cancel,
     DeclineReason,
     FinishReason,
@@ -17,8 +17,8 @@ from libs.controller.protocol import (
     SnapshotRequest,
     Tier,
 )
-from libs.controller.worker.machine import Phase
-from libs.tunnel import CloseReason
+from segue.controller.worker.machine import Phase
+from segue.tunnel import CloseReason
 from tests.services.worker.harness import (
     CODEC,
     EPOCH,

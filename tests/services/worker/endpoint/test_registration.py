@@ -7,16 +7,16 @@ import signal
 
 import pytest
 
-from libs.controller.catalog_facts import Endpoint
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
-from services.worker.endpoint.registration import (
+from segue.controller.catalog_facts import Endpoint
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_worker.endpoint.registration import (
     CatalogUnavailableError,
     DuplicateWorkerError,
     Registration,
     RegistrationRefusedError,
 )
-from services.worker.engines.echo.model import echo_model
+from segue_worker.engines.echo.model import echo_model
 from tests.services.worker.harness import (
     TIMEOUT_S,
     until,

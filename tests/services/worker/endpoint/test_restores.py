@@ -6,16 +6,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.protocol import (
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.protocol import (
     DeclineReason,
     ResultStatus,
     Tier,
     TierTokens,
 )
-from libs.controller.worker.machine import Phase
-from services.worker.engines.echo.model import LAYOUT
-from services.worker.kv_transfer.base import (
+from segue.controller.worker.machine import Phase
+from segue_worker.engines.echo.model import LAYOUT
+from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )
 from tests.services.worker.harness import (

@@ -7,13 +7,13 @@ from unittest.mock import ANY, Mock
 import grpc
 import pytest
 
-from libs.contracts.segue.v1 import common_pb2, worker_pb2
-from libs.controller.protocol import (
+from segue.contracts.v1 import common_pb2, worker_pb2
+from segue.controller.protocol import (
     DeclineReason,
     ResultStatus,
 )
-from libs.service.errors import read_error
-from services.worker.endpoint.observer import address_family
+from segue.service.errors import read_error
+from segue_worker.endpoint.observer import address_family
 from tests.services.worker.harness import (
     EPOCH,
     connect,

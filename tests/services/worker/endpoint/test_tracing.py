@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libs.controller.worker.machine import Phase
-from libs.service import telemetry
+from segue.controller.worker.machine import Phase
+from segue.service import telemetry
 from tests.services.worker.harness import (
     connect,
     running,

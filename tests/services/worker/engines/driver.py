@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from libs.continuation.object_format import ObjectMetadata
-from libs.continuation.objects import encode_object, view_object
-from libs.controller.protocol import (
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import encode_object, view_object
+from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
     GenerationRequest,
 )
-from services.worker.engines.base import (
+from segue_worker.engines.base import (
     AdmissionError,
     CheckpointRange,
     ChunkLoad,

@@ -15,8 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.models import DEMO_MODEL, default_cache
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
     FinishReason,
@@ -24,7 +23,8 @@ from libs.controller.protocol import (
     Tier,
     TierCost,
 )
-from services.worker.engines.base import (
+from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_worker.engines.base import (
     AdmissionError,
     JobEnded,
     JobStarted,
@@ -32,12 +32,12 @@ from services.worker.engines.base import (
     Reservation,
     TokensGenerated,
 )
-from services.worker.engines.echo.engine import EchoEngine
-from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
-from services.worker.engines.native.model.load import load
-from services.worker.engines.vllm.engine import VllmEngine
-from services.worker.models.tiny import write_tiny
-from services.worker.settings import WorkerSettings
+from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
+from segue_worker.engines.native.model.load import load
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.models.tiny import write_tiny
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.shared_host import shared_host
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until

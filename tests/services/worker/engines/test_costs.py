@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from services.worker.engines.costs import Backlog, Estimate, StepCosts, has_converged
+from segue_worker.engines.costs import Backlog, Estimate, StepCosts, has_converged
 
 STEP_TOKENS = 512
 

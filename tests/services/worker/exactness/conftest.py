@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.models import DEMO_MODEL, default_cache
-from cli.exactness import Generation, ReferenceModel, reference_model
-from services.worker.models.source import resolve
+from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_cli.exactness import Generation, ReferenceModel, reference_model
+from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import TOKEN_RANGES, Turn
 from tests.services.worker.processes import Process
 from tests.support.prompts import PromptGenerator

@@ -12,10 +12,10 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from libs.continuation.chain import TAIL_TOKENS
-from libs.contracts.segue.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
-from libs.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
-from libs.controller.protocol import (
+from segue.continuation.chain import TAIL_TOKENS
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
+from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
+from segue.controller.protocol import (
     AssignmentId,
     Candidate,
     Delta,
@@ -28,20 +28,20 @@ from libs.controller.protocol import (
     TokenLogprobs,
     Usage,
 )
-from libs.controller.wire.convert import from_proto
-from libs.service.channel import open_channel
-from libs.service.grpc_server import GrpcServer
-from libs.service.transport import Transport
-from services.worker.endpoint.registration import Registration
-from services.worker.engines.base import Engine
-from services.worker.engines.native.engine import NativeEngine
-from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
-from services.worker.engines.native.model.load import load
-from services.worker.kv_transfer.null import NullStorage
-from services.worker.kv_transfer.storage import Storage, open_storage, storage_settings
-from services.worker.server import SERVICE
-from services.worker.settings import WorkerSettings
-from services.worker.worker import Worker
+from segue.controller.wire.convert import from_proto
+from segue.service.channel import open_channel
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue_worker.endpoint.registration import Registration
+from segue_worker.engines.base import Engine
+from segue_worker.engines.native.engine import NativeEngine
+from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
+from segue_worker.engines.native.model.load import load
+from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.storage import Storage, open_storage, storage_settings
+from segue_worker.server import SERVICE
+from segue_worker.settings import WorkerSettings
+from segue_worker.worker import Worker
 from tests.services.worker.harness import FakeRegistration, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.harness import fix_tier_order
 from tests.support.engines import DEVICE

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from libs.controller.catalog_facts import ChunkEntry
-from libs.controller.protocol import Tier
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

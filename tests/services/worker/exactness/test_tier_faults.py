@@ -13,9 +13,9 @@ from unittest.mock import Mock, patch
 import pytest
 from minio import Minio
 
-from libs.continuation import objects
-from libs.controller.catalog_facts import ChunkEntry
-from libs.controller.protocol import Tier
+from segue.continuation import objects
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 from tests.support.fault_proxy import FaultProxy
 

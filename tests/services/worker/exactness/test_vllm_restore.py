@@ -20,17 +20,17 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, DynamicCache
 
-from cli.embedded.models import DEMO_MODEL, default_cache
-from libs.continuation.objects import view_object
-from libs.controller.catalog_facts import ChunkEntry
-from libs.controller.protocol import Sampling, Tier
-from libs.s3.settings import S3Config
-from services.worker.engines.native.model.families import FAMILIES
-from services.worker.engines.vllm.engine import VllmEngine
-from services.worker.engines.vllm.factory import load_vllm_engine
-from services.worker.engines.vllm.host import protocol
-from services.worker.models.source import resolve
-from services.worker.settings import WorkerSettings
+from segue.continuation.objects import view_object
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import Sampling, Tier
+from segue.s3.settings import S3Config
+from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_worker.engines.native.model.families import FAMILIES
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.models.source import resolve
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
 from tests.services.worker.harness import until
 from tests.services.worker.kv_transfer.support.faults import RawBucket, corrupt

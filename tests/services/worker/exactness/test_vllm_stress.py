@@ -9,10 +9,10 @@ from collections import Counter, deque
 
 import pytest
 
-from libs.controller.protocol import DeclineReason, ResultStatus, Sampling
-from libs.controller.worker.machine import Phase
-from services.worker.engines.vllm.factory import load_vllm_engine
-from services.worker.settings import WorkerSettings
+from segue.controller.protocol import DeclineReason, ResultStatus, Sampling
+from segue.controller.worker.machine import Phase
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled

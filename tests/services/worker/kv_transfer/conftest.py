@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.catalog_facts import ChunkEntry
-from libs.s3.settings import S3Config
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.catalog_facts import ChunkEntry
+from segue.s3.settings import S3Config
 from tests.services.catalog.support.server import catalog_settings, running_catalog
 from tests.services.worker.kv_transfer.support.fake_engine import Model
 from tests.services.worker.kv_transfer.support.faults import RawBucket

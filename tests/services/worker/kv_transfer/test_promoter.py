@@ -5,12 +5,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from libs.chunks.errors import AbortedError
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import Tier
-from libs.controller.wire.convert import to_proto
-from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
-from services.worker.kv_transfer.settings import PromoterSettings
+from segue.chunks.errors import AbortedError
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import Tier
+from segue.controller.wire.convert import to_proto
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
+from segue_worker.kv_transfer.settings import PromoterSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, until_equal

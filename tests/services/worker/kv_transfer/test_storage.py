@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from libs.controller.protocol import Tier
-from services.worker.kv_transfer.base import DiskUsage
-from services.worker.kv_transfer.catalog.replicas import ReplicaReporter
-from services.worker.kv_transfer.catalog.usage import UsageReporter
-from services.worker.kv_transfer.checkpoint.capture import max_encoded_bytes
-from services.worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
-from services.worker.kv_transfer.promoter import Promoter
-from services.worker.kv_transfer.settings import CheckpointSettings
-from services.worker.kv_transfer.storage import StorageError
-from services.worker.kv_transfer.tiers.peers import PeerDirectory
+from segue.controller.protocol import Tier
+from segue_worker.kv_transfer.base import DiskUsage
+from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
+from segue_worker.kv_transfer.catalog.usage import UsageReporter
+from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
+from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from segue_worker.kv_transfer.promoter import Promoter
+from segue_worker.kv_transfer.settings import CheckpointSettings
+from segue_worker.kv_transfer.storage import StorageError
+from segue_worker.kv_transfer.tiers.peers import PeerDirectory
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, random_tokens
 from tests.support.crashes import recorded_crashes
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.embedded.models import ModelUnavailableError, prepare
+from segue_cli.embedded.models import ModelUnavailableError, prepare
 from tests.support.hub import COMMIT, MODEL, OLD_COMMIT, Hub, local_hub
 
 pytestmark = pytest.mark.slow

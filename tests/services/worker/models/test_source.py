@@ -13,18 +13,18 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from libs.models.errors import (
+from segue.models.errors import (
     HubUnreachableError,
     ModelError,
     ModelFilesError,
     ModelMissingError,
     UnsupportedArchitectureError,
 )
-from services.worker.engines.native.model.load import inspect
-from services.worker.models import source
-from services.worker.models.gguf_convert import convert_gguf
-from services.worker.models.source import resolve
-from services.worker.models.tiny import write_tiny
+from segue_worker.engines.native.model.load import inspect
+from segue_worker.models import source
+from segue_worker.models.gguf_convert import convert_gguf
+from segue_worker.models.source import resolve
+from segue_worker.models.tiny import write_tiny
 
 
 def check_progress(stage: str, fraction: float) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from services.worker.engines.native.model.load import LoadedModel
-from services.worker.models.tiny import write_tiny
+from segue_worker.engines.native.model.load import LoadedModel
+from segue_worker.models.tiny import write_tiny
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.services.worker.engines.native.toy_models import write_toy_model
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from services.worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.attention.kv_cache import KVCache
 
 
 class FakeStream(TorchFunctionMode):

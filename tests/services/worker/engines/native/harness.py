@@ -14,19 +14,19 @@ import torch
 from llguidance import LLTokenizer
 from transformers import AutoModelForCausalLM
 
-from libs.controller.protocol import GenerationRequest, Sampling
-from libs.paging.tables import JobStart
-from services.worker.engines.base import (
+from segue.controller.protocol import GenerationRequest, Sampling
+from segue.paging.tables import JobStart
+from segue_worker.engines.base import (
     EngineEvent,
     JobEnded,
     TokensGenerated,
 )
-from services.worker.engines.native.attention.kv_cache import KVCache
-from services.worker.engines.native.attention.step import first_page
-from services.worker.engines.native.model.load import LoadedModel, load
-from services.worker.engines.native.runtime.loop import DeviceLoop
-from services.worker.engines.paged.job import Job, JobPages
-from services.worker.engines.paged.scheduler import BatchLimits
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.attention.step import first_page
+from segue_worker.engines.native.model.load import LoadedModel, load
+from segue_worker.engines.native.runtime.loop import DeviceLoop
+from segue_worker.engines.paged.job import Job, JobPages
+from segue_worker.engines.paged.scheduler import BatchLimits
 from tests.support.engines import DEVICE
 
 PAGE = 16

@@ -10,12 +10,12 @@ import pytest
 import torch
 from transformers import LlamaConfig
 
-from libs.service.errors import StartError
-from services.worker.engines.native import factory
-from services.worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
-from services.worker.engines.native.model.descriptor import describe
-from services.worker.engines.native.model.load import LoadedModel, resolve_device, resolve_dtype
-from services.worker.settings import WorkerSettings
+from segue.service.errors import StartError
+from segue_worker.engines.native import factory
+from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
+from segue_worker.engines.native.model.descriptor import describe
+from segue_worker.engines.native.model.load import LoadedModel, resolve_device, resolve_dtype
+from segue_worker.settings import WorkerSettings
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 GIB = 1 << 30

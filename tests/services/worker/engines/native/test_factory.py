@@ -11,8 +11,8 @@ import pytest
 
 _LOAD_AND_WAIT_FOR_THREADS = """
 import asyncio, os, sys
-from services.worker.engines.native.factory import load_native_engine
-from services.worker.settings import WorkerSettings
+from segue_worker.engines.native.factory import load_native_engine
+from segue_worker.settings import WorkerSettings
 
 async def main():
     before = set(os.listdir("/proc/self/task"))

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from services.worker.engines.native.malloc import MAX_ARENAS
+from segue_worker.engines.native.malloc import MAX_ARENAS
 
 _COUNT_ARENAS = """
 import ctypes, os, sys, tempfile, threading
-from services.worker.engines.native.malloc import limit_arenas
+from segue_worker.engines.native.malloc import limit_arenas
 if sys.argv[1] == "limited" and not limit_arenas():
     sys.exit("not limited")
 libc = ctypes.CDLL(None)

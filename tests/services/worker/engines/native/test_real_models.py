@@ -9,12 +9,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from cli.embedded.models import DEMO_MODEL, default_cache
-from services.worker.engines.native.attention.backend import StepState
-from services.worker.engines.native.attention.kv_cache import KVCache
-from services.worker.engines.native.attention.step import PageTables, Span, build_step
-from services.worker.engines.native.model.load import load
-from services.worker.models.source import resolve
+from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_worker.engines.native.attention.backend import StepState
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.attention.step import PageTables, Span, build_step
+from segue_worker.engines.native.model.load import load
+from segue_worker.models.source import resolve
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.support.prompts import PromptGenerator
 

@@ -13,13 +13,13 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation.chain import node_hash
-from libs.continuation.layout import LayerGroup, Layout
-from libs.continuation.object_format import ObjectMetadata
-from libs.continuation.objects import ObjectView, encode_object, view_object
-from libs.paging.tables import GroupPages
-from services.worker.engines.native.attention.kv_cache import KVCache
-from services.worker.engines.native.upload import PinnedRing, Uploader, split_object
+from segue.continuation.chain import node_hash
+from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import ObjectView, encode_object, view_object
+from segue.paging.tables import GroupPages
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.upload import PinnedRing, Uploader, split_object
 from tests.services.worker.engines.native.fake_streams import use_fake_streams
 from tests.services.worker.harness import TIMEOUT_S, until
 from tests.support.engines import DEVICE

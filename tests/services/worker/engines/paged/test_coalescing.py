@@ -7,16 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     DeclineReason,
     ResultStatus,
     Tier,
 )
-from libs.controller.worker.machine import Phase
-from services.worker.kv_transfer.base import (
+from segue.controller.worker.machine import Phase
+from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )
-from services.worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.null import NullStorage
 from tests.services.worker.harness import (
     Exchange,
     RunningWorker,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from libs.controller.protocol import (
+from segue.controller.protocol import (
     PrefillCost,
     Tier,
     TierCost,
 )
-from libs.paging.eviction import default_reload_cost
-from services.worker.engines.echo.model import LAYOUT
-from services.worker.engines.paged.reload_cost import ReloadCost
+from segue.paging.eviction import default_reload_cost
+from segue_worker.engines.echo.model import LAYOUT
+from segue_worker.engines.paged.reload_cost import ReloadCost
 
 PREFILL = (PrefillCost(256, 1.0), PrefillCost(1_024, 2.0))
 SIZE = LAYOUT.restore_bytes(1_000)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
+from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 
 
 @st.composite

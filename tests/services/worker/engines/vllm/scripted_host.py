@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import mmap
 
-from libs.continuation.layout import LayerSpec, Layout
-from libs.controller.catalog_facts import Model
-from services.worker.engines.base import EngineInfo, catalog_groups
-from services.worker.engines.vllm.host import protocol
-from services.worker.engines.vllm.staging import SLOTS
+from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.catalog_facts import Model
+from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.staging import SLOTS
 from tests.services.worker.harness import until
 
 PAGE = 32

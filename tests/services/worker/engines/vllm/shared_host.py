@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from unittest.mock import patch
 
-from services.worker.engines.vllm.engine import VllmEngine
-from services.worker.engines.vllm.factory import load_vllm_engine
-from services.worker.engines.vllm.host import protocol
-from services.worker.engines.vllm.process import HostProcess
-from services.worker.settings import WorkerSettings
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.process import HostProcess
+from segue_worker.settings import WorkerSettings
 
 _JOB_IDS = range(1, 100)
 

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from libs.controller.protocol import FinishReason
-from libs.supervision import handle_crashes
-from services.worker.engines.base import AdmissionError, JobEnded, PrefillFinished
-from services.worker.engines.vllm.engine import VllmEngine
-from services.worker.engines.vllm.host import protocol
+from segue.controller.protocol import FinishReason
+from segue.supervision import handle_crashes
+from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
 from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_info, make_ready
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
@@ -148,7 +148,7 @@ async def test_queue_time_uses_measured_steps_and_counts_a_shared_prefill_once()
 async def test_a_preemption_is_counted_and_logged_and_the_job_continues() -> None:
     async with scripted() as (driver, host):
         run, job = await prefill(driver, host, prompt(40))
-        with patch("services.worker.engines.vllm.engine.log") as log:
+        with patch("segue_worker.engines.vllm.engine.log") as log:
             await host.report(protocol.Prefilled(job, 41, 41), preemptions=1)
             await host.report(protocol.Output(job, (8,)), preemptions=1)
         assert log.error.call_count == driver.engine.stats().preemptions == 1

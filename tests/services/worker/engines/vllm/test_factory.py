@@ -10,10 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.service.errors import StartError
-from libs.service.settings import SettingsError, load
-from services.worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
-from services.worker.settings import WorkerSettings
+from segue.service.errors import StartError
+from segue.service.settings import SettingsError, load
+from segue_worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import until
 
 

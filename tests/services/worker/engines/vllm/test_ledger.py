@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from services.worker.engines.base import AdmissionError
-from services.worker.engines.vllm.ledger import BlockLedger
+from segue_worker.engines.base import AdmissionError
+from segue_worker.engines.vllm.ledger import BlockLedger
 from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, make_ready
 
 WINDOWS = st.sampled_from([(None,), (None, 100), (64,), (None, 33, 200)])

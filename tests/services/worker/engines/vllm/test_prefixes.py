@@ -7,10 +7,10 @@ from unittest.mock import patch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.chain import plan
-from libs.controller.protocol import AssignmentId, GenerationRequest
-from services.worker.engines.vllm import prefixes
-from services.worker.engines.vllm.job import Job
+from segue.continuation.chain import plan
+from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue_worker.engines.vllm import prefixes
+from segue_worker.engines.vllm.job import Job
 from tests.services.worker.engines.vllm.scripted_host import PAGE, make_info, make_ready
 from tests.services.worker.harness import SALT
 

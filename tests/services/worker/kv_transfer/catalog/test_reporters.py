@@ -3,12 +3,12 @@
 from dataclasses import replace
 from unittest.mock import AsyncMock
 
-from libs.continuation.keys import ObjectKey
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from services.catalog.etcd.transaction import Delete
-from services.worker.kv_transfer.catalog import replicas, usage
-from services.worker.kv_transfer.catalog.client import CatalogRefusedError, CatalogUnavailableError
-from services.worker.kv_transfer.metrics import ReplicaCounts, UsageCounts
+from segue.continuation.keys import ObjectKey
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.transaction import Delete
+from segue_worker.kv_transfer.catalog import replicas, usage
+from segue_worker.kv_transfer.catalog.client import CatalogRefusedError, CatalogUnavailableError
+from segue_worker.kv_transfer.metrics import ReplicaCounts, UsageCounts
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, until_equal

@@ -2,10 +2,10 @@
 
 import pytest
 
-from libs.continuation.layout import LayerSpec, Layout
-from libs.continuation.object_format import object_format
-from libs.continuation.objects import open_by_key
-from services.worker.kv_transfer.checkpoint.capture import Capturer, max_encoded_bytes, max_header_bytes
+from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.object_format import object_format
+from segue.continuation.objects import open_by_key
+from segue_worker.kv_transfer.checkpoint.capture import Capturer, max_encoded_bytes, max_header_bytes
 from tests.services.worker.kv_transfer.support.fake_engine import (
     GEMMA_LAYOUT,
     LAYOUT,

@@ -7,13 +7,13 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from libs.chunks.errors import UnreachableError
-from libs.controller.protocol import Tier
-from libs.service import telemetry
-from services.worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError
-from services.worker.kv_transfer.checkpoint import capture
-from services.worker.kv_transfer.checkpoint.queue import CheckpointQueue
-from services.worker.kv_transfer.settings import CheckpointSettings
+from segue.chunks.errors import UnreachableError
+from segue.controller.protocol import Tier
+from segue.service import telemetry
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError
+from segue_worker.kv_transfer.checkpoint import capture
+from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
+from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, LAYOUT, PROMPT, WINDOWED, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled

@@ -5,9 +5,9 @@ from itertools import pairwise
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from libs.controller.protocol import AssignmentId
-from services.worker.engines.base import CheckpointRange
-from services.worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
+from segue.controller.protocol import AssignmentId
+from segue_worker.engines.base import CheckpointRange
+from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
 
 GROUPS = frozenset({"full", "windowed"})
 

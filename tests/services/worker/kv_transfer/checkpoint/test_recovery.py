@@ -8,17 +8,17 @@ from unittest.mock import AsyncMock, patch
 import numpy as np
 import pytest
 
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import AssignmentId, GenerationRequest
-from services.catalog.gc.ownership import BucketOwnership
-from services.worker.engines.base import GroupKV, JobEnded, RangeCompleted
-from services.worker.engines.echo.engine import EchoEngine
-from services.worker.engines.echo.model import LAYOUT
-from services.worker.kv_transfer.base import RestoreEnd
-from services.worker.kv_transfer.checkpoint import capture
-from services.worker.kv_transfer.checkpoint.queue import CheckpointQueue
-from services.worker.kv_transfer.settings import CheckpointSettings
-from services.worker.settings import WorkerSettings
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue_catalog.gc.ownership import BucketOwnership
+from segue_worker.engines.base import GroupKV, JobEnded, RangeCompleted
+from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.engines.echo.model import LAYOUT
+from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.checkpoint import capture
+from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
+from segue_worker.kv_transfer.settings import CheckpointSettings
+from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled

@@ -8,15 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.continuation.layout import LayerSpec, Layout
-from libs.controller.protocol import Tier
-from services.worker.engines.base import GroupKV
-from services.worker.kv_transfer.checkpoint.capture import max_encoded_bytes
-from services.worker.kv_transfer.checkpoint.limits import UploadPacer
-from services.worker.kv_transfer.checkpoint.queue import Stage
-from services.worker.kv_transfer.settings import CheckpointSettings
-from services.worker.kv_transfer.storage import storage_settings
-from services.worker.settings import WorkerSettings
+from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.protocol import Tier
+from segue_worker.engines.base import GroupKV
+from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
+from segue_worker.kv_transfer.checkpoint.limits import UploadPacer
+from segue_worker.kv_transfer.checkpoint.queue import Stage
+from segue_worker.kv_transfer.settings import CheckpointSettings
+from segue_worker.kv_transfer.storage import storage_settings
+from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, FakeEngine, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled

@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libs.continuation.layout import LayerSpec, Layout
-from libs.controller.catalog_facts import Chunk, ChunkEntry
-from libs.controller.protocol import AssignmentId, PrefillCost
-from services.worker.engines.base import ChunkLoad, GroupRange
-from services.worker.kv_transfer.base import RestorePlan
-from services.worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions
-from services.worker.kv_transfer.settings import RestoreSettings
+from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.protocol import AssignmentId, PrefillCost
+from segue_worker.engines.base import ChunkLoad, GroupRange
+from segue_worker.kv_transfer.base import RestorePlan
+from segue_worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions
+from segue_worker.kv_transfer.settings import RestoreSettings
 
 FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
 MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])

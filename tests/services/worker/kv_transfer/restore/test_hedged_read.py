@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.chunks.cost import CostMeter, ReadCost
-from libs.chunks.errors import AbortedError, MissingObjectError, UnreachableError
-from libs.chunks.tiers.base import OwnedBuffer, TierKind
-from services.worker.kv_transfer.base import RestoreEnd
-from services.worker.kv_transfer.metrics import RestoreCounts
-from services.worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, HedgedRead, ReadPool
-from services.worker.kv_transfer.tiers.tier_set import Candidate, ObjectRequest
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.chunks.errors import AbortedError, MissingObjectError, UnreachableError
+from segue.chunks.tiers.base import OwnedBuffer, TierKind
+from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.metrics import RestoreCounts
+from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers.tier_set import Candidate, ObjectRequest
 from tests.libs.chunks.samples import sample
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import corrupt

@@ -11,11 +11,11 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from libs.controller.protocol import Tier
-from libs.supervision import run_to_completion
-from services.worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from services.worker.kv_transfer.restore import hedged_read
-from services.worker.kv_transfer.restore.fetcher import ObjectFetcher
+from segue.controller.protocol import Tier
+from segue.supervision import run_to_completion
+from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
+from segue_worker.kv_transfer.restore import hedged_read
+from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS
 from tests.services.worker.kv_transfer.support.faults import (

@@ -18,10 +18,10 @@ from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from libs.chunks.tiers import object_store, ssd, ssd_files
-from libs.s3.client import S3Client
-from libs.s3.settings import S3Config
-from services.worker.kv_transfer.catalog.client import CatalogClient
+from segue.chunks.tiers import object_store, ssd, ssd_files
+from segue.s3.client import S3Client
+from segue.s3.settings import S3Config
+from segue_worker.kv_transfer.catalog.client import CatalogClient
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, open_worker, until_equal

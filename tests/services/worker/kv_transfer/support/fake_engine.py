@@ -9,14 +9,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from libs.chunks.cost import CostMeter, ReadCost
-from libs.continuation import chain, tenancy
-from libs.continuation.layout import LayerSpec, Layout
-from libs.continuation.objects import ObjectView
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.controller.protocol import AssignmentId
-from libs.controller.wire.convert import to_proto
-from services.worker.engines.base import CheckpointRange, ChunkLoad, GroupKV, catalog_groups
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation import chain, tenancy
+from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.objects import ObjectView
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.controller.protocol import AssignmentId
+from segue.controller.wire.convert import to_proto
+from segue_worker.engines.base import CheckpointRange, ChunkLoad, GroupKV, catalog_groups
 
 LAYOUT = Layout.from_layers(LayerSpec(layer, window, 2, 16, "float32") for layer, window in enumerate([512, None, 512]))
 WINDOWED, FULL = (group.name for group in LAYOUT.groups)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from minio import Minio
 
-from libs.s3.settings import S3Config
+from segue.s3.settings import S3Config
 from tests.support.fault_proxy import Direction, FaultProxy
 
 LINK_FAULTS = ("refuse", "blackhole", "delay", "cut")

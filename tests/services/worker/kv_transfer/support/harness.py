@@ -10,20 +10,20 @@ from pathlib import Path
 
 import grpc
 
-from libs.chunks.cost import CostMeter, ReadCost
-from libs.continuation.layout import needed_chunks
-from libs.contracts.segue.v1 import catalog_pb2 as pb
-from libs.contracts.segue.v1 import catalog_pb2_grpc
-from libs.controller.catalog_facts import ChunkEntry
-from libs.controller.protocol import AssignmentId, PrefillCost, Tier
-from libs.controller.wire.convert import from_proto
-from libs.s3.settings import S3Config
-from libs.service.channel import open_channel
-from libs.service.transport import Transport
-from services.worker.engines.base import CheckpointRange, ChunkLoad, GroupRange
-from services.worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
-from services.worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
-from services.worker.kv_transfer.storage import Storage, open_storage
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.layout import needed_chunks
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import AssignmentId, PrefillCost, Tier
+from segue.controller.wire.convert import from_proto
+from segue.s3.settings import S3Config
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_worker.engines.base import CheckpointRange, ChunkLoad, GroupRange
+from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
+from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
+from segue_worker.kv_transfer.storage import Storage, open_storage
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
 
 TIMEOUT_S = 30.0

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from libs.chunks.errors import TierFullError
-from libs.chunks.tiers import ssd_files
-from libs.controller.protocol import Tier
-from services.worker.kv_transfer.base import RamChunk
+from segue.chunks.errors import TierFullError
+from segue.chunks.tiers import ssd_files
+from segue.controller.protocol import Tier
+from segue_worker.kv_transfer.base import RamChunk
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import corrupt

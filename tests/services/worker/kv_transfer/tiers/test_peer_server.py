@@ -5,13 +5,13 @@ from contextlib import aclosing, closing
 
 import pytest
 
-from libs.chunks.tiers.peer import PIECE_BYTES
-from libs.chunks.tiers.ssd import SsdTier
-from libs.continuation.keys import ObjectKey
-from libs.contracts.segue.v1 import worker_pb2
-from services.worker.kv_transfer.base import StreamLimitError
-from services.worker.kv_transfer.metrics import PeerServerCounts
-from services.worker.kv_transfer.tiers.peer_server import PeerServer
+from segue.chunks.tiers.peer import PIECE_BYTES
+from segue.chunks.tiers.ssd import SsdTier
+from segue.continuation.keys import ObjectKey
+from segue.contracts.v1 import worker_pb2
+from segue_worker.kv_transfer.base import StreamLimitError
+from segue_worker.kv_transfer.metrics import PeerServerCounts
+from segue_worker.kv_transfer.tiers.peer_server import PeerServer
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import stalled
 

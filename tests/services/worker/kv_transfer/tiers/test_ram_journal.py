@@ -3,13 +3,13 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.chunks.tiers.ram import RamTier
-from libs.continuation.errors import ContentMismatchError
-from libs.continuation.layout import LayerGroup, Layout
-from libs.controller.protocol import Gone, Heartbeat, Resident, Tier
-from libs.controller.routing.prefix_index import PrefixIndex
-from services.worker.kv_transfer.base import RamChanges, RamChunk
-from services.worker.kv_transfer.tiers.ram_journal import RamJournal
+from segue.chunks.tiers.ram import RamTier
+from segue.continuation.errors import ContentMismatchError
+from segue.continuation.layout import LayerGroup, Layout
+from segue.controller.protocol import Gone, Heartbeat, Resident, Tier
+from segue.controller.routing.prefix_index import PrefixIndex
+from segue_worker.kv_transfer.base import RamChanges, RamChunk
+from segue_worker.kv_transfer.tiers.ram_journal import RamJournal
 from tests.libs.chunks.samples import sample
 
 GROUPS = (LayerGroup(None, 1, 16, "float32", (0,)), LayerGroup(512, 1, 16, "float32", (1,)))

@@ -10,8 +10,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.layout import LayerSpec, Layout
-from services.worker.engines.native.attention.kv_cache import KVCache, split_budget
+from segue.continuation.layout import LayerSpec, Layout
+from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
 from tests.services.worker.engines.native.fake_streams import use_fake_streams
 
 LAYOUT = Layout.from_layers(

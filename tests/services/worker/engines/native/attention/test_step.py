@@ -6,8 +6,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.continuation.layout import LayerSpec, Layout
-from services.worker.engines.native.attention.step import GroupStep, PageTables, Span, build_step, first_page
+from segue.continuation.layout import LayerSpec, Layout
+from segue_worker.engines.native.attention.step import GroupStep, PageTables, Span, build_step, first_page
 
 PAGE = 4
 WINDOW = 10

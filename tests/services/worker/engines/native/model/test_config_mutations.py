@@ -14,10 +14,10 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from libs.models.errors import ModelError
-from services.worker.engines.native.model.families import FAMILIES
-from services.worker.engines.native.model.identity import identify
-from services.worker.engines.native.model.load import inspect
+from segue.models.errors import ModelError
+from segue_worker.engines.native.model.families import FAMILIES
+from segue_worker.engines.native.model.identity import identify
+from segue_worker.engines.native.model.load import inspect
 from tests.services.worker.engines.native.toy_models import SHAPE, TOY_MODELS, write_config, write_toy_model
 
 pytestmark = pytest.mark.slow

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from libs.models.errors import ModelFilesError, UnsupportedArchitectureError
-from services.worker.engines.native.attention.backend import paged_attention
-from services.worker.engines.native.model.families import FAMILIES
-from services.worker.engines.native.model.load import inspect, load
+from segue.models.errors import ModelFilesError, UnsupportedArchitectureError
+from segue_worker.engines.native.attention.backend import paged_attention
+from segue_worker.engines.native.model.families import FAMILIES
+from segue_worker.engines.native.model.load import inspect, load
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.services.worker.engines.native.toy_models import (
     LONGROPE_CONTEXT,

@@ -11,12 +11,12 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from transformers import Gemma3Config, Qwen3Config
 
-from libs.models.errors import ModelFilesError, UnsupportedDeviceError
-from services.worker.engines.native.model.descriptor import describe
-from services.worker.engines.native.model.identity import identify
-from services.worker.engines.native.model.load import inspect, load
-from services.worker.models.content import IDENTITY_FILE, weights_identity
-from services.worker.models.tiny import write_tiny
+from segue.models.errors import ModelFilesError, UnsupportedDeviceError
+from segue_worker.engines.native.model.descriptor import describe
+from segue_worker.engines.native.model.identity import identify
+from segue_worker.engines.native.model.load import inspect, load
+from segue_worker.models.content import IDENTITY_FILE, weights_identity
+from segue_worker.models.tiny import write_tiny
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ import torch
 from torch import nn
 from transformers import AutoModelForCausalLM
 
-from libs.models.errors import UnsupportedArchitectureError, UnsupportedDeviceError
-from services.worker.engines.native.model import linear
-from services.worker.engines.native.model.load import inspect, load
-from services.worker.settings import WorkerSettings
+from segue.models.errors import UnsupportedArchitectureError, UnsupportedDeviceError
+from segue_worker.engines.native.model import linear
+from segue_worker.engines.native.model.load import inspect, load
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.services.worker.engines.native.toy_models import write_toy_model
 from tests.support.engines import DEVICE

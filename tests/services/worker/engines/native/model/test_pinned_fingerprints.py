@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from libs.continuation.fingerprint import fingerprint
-from services.worker.engines.native.model.load import inspect
+from segue.continuation.fingerprint import fingerprint
+from segue_worker.engines.native.model.load import inspect
 
 SHAPE = {"num_hidden_layers": 8, "hidden_size": 64, "num_attention_heads": 8, "num_key_value_heads": 2}
 WINDOW = {"use_sliding_window": True, "sliding_window": 128, "max_window_layers": 3}

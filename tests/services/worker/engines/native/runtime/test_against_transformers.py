@@ -7,8 +7,8 @@ import random
 import pytest
 import torch
 
-from libs.controller.protocol import FinishReason
-from services.worker.engines.base import (
+from segue.controller.protocol import FinishReason
+from segue_worker.engines.base import (
     PrefillFinished,
     PrefillProgress,
 )

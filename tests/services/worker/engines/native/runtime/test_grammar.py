@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from libs.controller.protocol import Sampling
-from services.worker.engines.base import InvalidJobError
-from services.worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
+from segue.controller.protocol import Sampling
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
 from tests.services.worker.engines.native.harness import TIMEOUT_S, Harness, ModelPair
 
 ANY_TEXT = Sampling(grammar="start: /.*/")

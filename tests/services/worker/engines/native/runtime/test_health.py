@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from services.worker.engines.native.attention.backend import StepState
-from services.worker.engines.native.model.load import LoadedModel
-from services.worker.engines.native.runtime.errors import DeviceFailedError, JobRejectedError
+from segue_worker.engines.native.attention.backend import StepState
+from segue_worker.engines.native.model.load import LoadedModel
+from segue_worker.engines.native.runtime.errors import DeviceFailedError, JobRejectedError
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.support.crashes import recorded_crashes
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from libs.controller.protocol import Sampling
-from services.worker.engines.base import TokensGenerated
-from services.worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
+from segue.controller.protocol import Sampling
+from segue_worker.engines.base import TokensGenerated
+from segue_worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 

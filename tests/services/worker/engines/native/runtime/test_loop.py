@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from libs.controller.protocol import Sampling
-from libs.paging.tables import JobStart
-from services.worker.engines.base import (
+from segue.controller.protocol import Sampling
+from segue.paging.tables import JobStart
+from segue_worker.engines.base import (
     EngineEvent,
     InvalidJobError,
     JobEnded,
@@ -22,10 +22,10 @@ from services.worker.engines.base import (
     PrefillProgress,
     TokensGenerated,
 )
-from services.worker.engines.costs import StepCosts
-from services.worker.engines.native.factory import allocate_kv_cache, build_native_engine
-from services.worker.engines.native.runtime.errors import JobRejectedError
-from services.worker.settings import WorkerSettings
+from segue_worker.engines.costs import StepCosts
+from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
+from segue_worker.engines.native.runtime.errors import JobRejectedError
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, FixedPages, Harness, ModelPair
 
 
@@ -119,7 +119,7 @@ async def test_warm_up_excludes_compilation_from_the_costs(
 ) -> None:
     record, durations_ms = StepCosts.record, iter([1_000.0])
     monkeypatch.setattr(StepCosts, "record", lambda costs, _, **step: record(costs, next(durations_ms, 30.0), **step))
-    monkeypatch.setattr("services.worker.engines.costs._WARMUP_PREFILL_BUDGET_S", float("inf"))
+    monkeypatch.setattr("segue_worker.engines.costs._WARMUP_PREFILL_BUDGET_S", float("inf"))
     settings = WorkerSettings.model_validate(
         {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "lanes": lanes, "threads": 1}
     )

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.worker.engines.native.runtime.philox import philox4x32, uniform
+from segue_worker.engines.native.runtime.philox import philox4x32, uniform
 
 U64 = st.integers(0, 2**64 - 1)
 

@@ -11,12 +11,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libs.controller.protocol import Sampling
-from services.worker.engines.base import InvalidJobError
-from services.worker.engines.native.runtime.errors import NotFiniteError
-from services.worker.engines.native.runtime.philox import uniform
-from services.worker.engines.native.runtime.sampling import Sampler, inverse_cdf
-from services.worker.engines.validation import validate_sampling
+from segue.controller.protocol import Sampling
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.native.runtime.errors import NotFiniteError
+from segue_worker.engines.native.runtime.philox import uniform
+from segue_worker.engines.native.runtime.sampling import Sampler, inverse_cdf
+from segue_worker.engines.validation import validate_sampling
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
 Row = npt.NDArray[np.float64]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from services.worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host import protocol
 
 T = TypeVar("T")
 

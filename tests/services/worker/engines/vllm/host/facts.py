@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from services.worker.engines.vllm.host.model import ModelFacts
+from segue_worker.engines.vllm.host.model import ModelFacts
 
 MODEL = ModelFacts(
     folder=Path("/models/llama"),

@@ -22,12 +22,12 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
-from libs.controller.protocol import GenerationRequest
-from services.worker.engines.vllm.host import internals
-from services.worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from services.worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
-from services.worker.engines.vllm.host.protocol import StartError
-from services.worker.engines.vllm.host.rank import Layer, RankCache
+from segue.controller.protocol import GenerationRequest
+from segue_worker.engines.vllm.host import internals
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
+from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.rank import Layer, RankCache
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 SHAPE = {"block_size": 32, "num_kv_heads": 4, "head_size": 64, "dtype": torch.bfloat16}

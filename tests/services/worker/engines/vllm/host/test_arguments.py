@@ -2,8 +2,8 @@
 
 import pytest
 
-from services.worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from services.worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.protocol import StartError
 
 
 def test_other_arguments_and_required_values_are_accepted() -> None:

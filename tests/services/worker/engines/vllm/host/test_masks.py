@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from services.worker.engines.base import InvalidJobError
-from services.worker.engines.vllm.host import masks
-from services.worker.engines.vllm.host.masks import MAX_DELAY_S, JobMasks
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.vllm.host import masks
+from segue_worker.engines.vllm.host.masks import MAX_DELAY_S, JobMasks
 
 ALLOWED = np.isin(np.arange(40), (1, 34))
 

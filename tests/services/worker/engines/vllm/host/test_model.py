@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from libs.continuation.layout import LayerSpec
-from services.worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
-from services.worker.engines.vllm.host.protocol import StartError
-from services.worker.engines.vllm.identity import identify
+from segue.continuation.layout import LayerSpec
+from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
+from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.identity import identify
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 LONG_ROPE = [{"rope_type": "longrope", "original_max_position_embeddings": 4096}]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from services.worker.engines.vllm.host.protocol import VLLM_VERSION
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
 from tests.services.worker.engines.vllm.host.driver import is_running, running_host, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="vLLM's host needs Linux")

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from libs.continuation.layout import LayerSpec
-from services.worker.engines.vllm.host import rank
-from services.worker.engines.vllm.host.model import LayerFacts
-from services.worker.engines.vllm.host.protocol import SLOT_TOKENS, StartError, slot_bytes, staging_offset
-from services.worker.engines.vllm.host.rank import CudaLink, Layer, RankCache
+from segue.continuation.layout import LayerSpec
+from segue_worker.engines.vllm.host import rank
+from segue_worker.engines.vllm.host.model import LayerFacts
+from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, StartError, slot_bytes, staging_offset
+from segue_worker.engines.vllm.host.rank import CudaLink, Layer, RankCache
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCK, DIM = 32, 8

@@ -15,13 +15,13 @@ import pytest
 import torch
 from llguidance import LLMatcher
 
-from libs.controller.protocol import FinishReason, Sampling
-from services.worker.engines.grammar import load_grammar_tokenizer
-from services.worker.engines.native.runtime.sampling import Sampler
-from services.worker.engines.vllm.factory import host_environment, vllm_arguments
-from services.worker.engines.vllm.host import protocol
-from services.worker.models.tiny import VOCAB
-from services.worker.settings import WorkerSettings
+from segue.controller.protocol import FinishReason, Sampling
+from segue_worker.engines.grammar import load_grammar_tokenizer
+from segue_worker.engines.native.runtime.sampling import Sampler
+from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.models.tiny import VOCAB
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.host.driver import Host, running_host
 from tests.support.engines import VLLM_BLOCK_SIZE, vllm_python_with_runner, vllm_settings
 from tests.support.random_models import write_random_model

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from services.worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.vllm.host.driver import Host, is_running, running_host, wait_until
 from tests.support.engines import DEVICE, VLLM_PYTHON
 from tests.support.random_models import write_random_model

@@ -1,0 +1,79 @@
+"""Catalog calls for `segue cache` that need paging, several requests or a progress bar.
+
+`stub` is the generated asyncio catalog client. It is typed as `Any` because its stubs describe the blocking client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, TypeVar
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.connection import console, fail
+from segue_cli.output import bar
+
+JobMessage = TypeVar("JobMessage", pb.CollectGarbageResponse, pb.PurgeResponse, pb.RepairResponse, pb.RebuildResponse)
+
+
+async def iter_chunks(
+    stub: Any, *, fingerprint: str = "", owner: str = "", hash_prefix: str = ""
+) -> AsyncIterator[pb.ListedChunk]:
+    """Yield all chunks that match the filters."""
+    request = pb.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
+    while True:
+        page = await stub.ListChunks(request)
+        for chunk in page.chunks:
+            yield chunk
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token
+
+
+async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> pb.ListedChunk:
+    """Return the chunk whose hash starts with `hash_prefix`. Exit with an error unless there is exactly one."""
+    match: pb.ListedChunk | None = None
+    async for chunk in iter_chunks(stub, hash_prefix=hash_prefix, fingerprint=fingerprint):
+        if match is not None:
+            fail(f"several chunk hashes start with {hash_prefix}: give more digits or --fingerprint")
+        match = chunk
+    if match is None:
+        fail(f"no chunk hash starts with {hash_prefix}: see `segue cache ls --chunks`")
+    return match
+
+
+async def find_chunk_ids(stub: Any, hash_prefixes: Iterable[str], fingerprint: str) -> list[pb.ChunkId]:
+    """Resolve abbreviated hashes as `find_chunk` does."""
+    matches = [await find_chunk(stub, prefix, fingerprint) for prefix in hash_prefixes]
+    return [pb.ChunkId(fingerprint=listed.fingerprint, hash=listed.chunk.hash) for listed in matches]
+
+
+async def read_chain(stub: Any, listed: pb.ListedChunk) -> list[pb.Chunk]:
+    """Return a chunk's ancestors, followed by the chunk itself. Warn and stop at a missing parent."""
+    chain = [listed.chunk]
+    while chain[0].start:
+        page = await stub.ListChunks(pb.ListChunksRequest(fingerprint=listed.fingerprint, hash_prefix=chain[0].parent))
+        if not page.chunks:
+            console.print(f"parent {chain[0].parent} is missing: run `segue cache verify`")
+            break
+        chain.insert(0, page.chunks[0].chunk)
+    return chain
+
+
+async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, silent: bool) -> JobMessage:
+    """Show the progress of a maintenance job, and merge its messages into `result`.
+
+    Protobuf merging appends lists and overwrites numbers, so the result has all reported items and the final totals.
+    """
+    with bar(silent) as progress:
+        task = progress.add_task("starting", total=None, note="")
+        async for message in stream:
+            result.MergeFrom(message)
+            if isinstance(result, pb.RebuildResponse):
+                note = f"{result.published} published, {len(result.unusable)} unusable"
+                progress.update(task, description=result.phase, completed=result.read, total=result.objects, note=note)
+            else:
+                note = f"examined {result.totals.chunks_examined} chunks, {result.totals.objects_examined} objects"
+                progress.update(task, description=result.phase, completed=len(result.collected), note=note)
+    if not result.done:
+        fail("the catalog closed the stream before the job finished: run the command again")
+    return result

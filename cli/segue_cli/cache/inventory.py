@@ -1,0 +1,115 @@
+"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints.
+
+A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from google.protobuf.message import Message
+
+from segue.contracts.v1 import catalog_pb2 as pb
+
+
+def format_day(day: int) -> str:
+    """Format days since 1970-01-01 as an ISO date."""
+    return (dt.date(1970, 1, 1) + dt.timedelta(days=day)).isoformat()
+
+
+def stored_bytes(chunk: pb.Chunk) -> int:
+    """Return the total size of a chunk's objects."""
+    return sum(receipt.size for receipt in chunk.receipts)
+
+
+def ready_volumes(listed: pb.ListedChunk) -> set[str]:
+    """Return the SSD volumes that hold a readable copy of at least one of the chunk's layer groups."""
+    return {replica.volume_id for replica in listed.replicas if replica.state == pb.REPLICA_STATE_READY}
+
+
+def state_label(replica: pb.Replica) -> str:
+    return str(pb.ReplicaState.Name(replica.state)).removeprefix("REPLICA_STATE_").lower()
+
+
+def reason_label(item: pb.Collected) -> str:
+    return str(pb.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
+
+
+@dataclass
+class OwnerSummary:
+    """Totals over one tenant's chunks of one model.
+
+    Attributes:
+        chunks: Number of full chunks.
+        tails: Number of partial chunks.
+        use_days: Sum, over all chunks, of the number of days on which each was used.
+        replicas: Number of chunks with a readable copy, by SSD volume.
+    """
+
+    fingerprint: str
+    owner: str
+    chunks: int = 0
+    tails: int = 0
+    tokens: int = 0
+    bytes: int = 0
+    pinned: int = 0
+    use_days: int = 0
+    last_use_day: int = 0
+    replicas: dict[str, int] = field(default_factory=dict)
+
+    def add(self, listed: pb.ListedChunk) -> None:
+        chunk = listed.chunk
+        self.chunks += not chunk.tail
+        self.tails += chunk.tail
+        self.tokens += chunk.end - chunk.start
+        self.bytes += stored_bytes(chunk)
+        self.pinned += listed.HasField("pin")
+        self.use_days += listed.use_days
+        self.last_use_day = max(self.last_use_day, listed.last_use_day)
+        for volume_id in sorted(ready_volumes(listed)):
+            self.replicas[volume_id] = self.replicas.get(volume_id, 0) + 1
+
+    def to_json(self) -> dict[str, Any]:
+        document = asdict(self)
+        document["last_use"] = format_day(document.pop("last_use_day"))
+        return document
+
+
+def fields_to_json(message: Message) -> dict[str, Any]:
+    """Convert a message with only scalar fields. Unlike protobuf's JSON mapping, 64-bit integers stay numbers."""
+    return {name: getattr(message, name) for name in message.DESCRIPTOR.fields_by_name}
+
+
+def chunk_to_json(listed: pb.ListedChunk) -> dict[str, Any]:
+    chunk, pin = listed.chunk, listed.pin
+    pin_fields = {"pinned_by": pin.pinned_by, "reason": pin.reason, "pinned_ms": pin.pinned_ms}
+    return {
+        "fingerprint": listed.fingerprint,
+        "hash": chunk.hash,
+        "parent": chunk.parent,
+        "start": chunk.start,
+        "end": chunk.end,
+        "tail": chunk.tail,
+        "owner": chunk.owner,
+        "tokens_sha256": chunk.tokens_sha256,
+        "bytes": stored_bytes(chunk),
+        "created_ms": chunk.created_ms,
+        "last_use": format_day(listed.last_use_day),
+        "use_days": listed.use_days,
+        "pin": pin_fields if listed.HasField("pin") else None,
+        "objects": [fields_to_json(receipt) for receipt in chunk.receipts],
+        "replicas": [fields_to_json(replica) | {"state": state_label(replica)} for replica in listed.replicas],
+    }
+
+
+def removals_to_json(
+    result: pb.CollectGarbageResponse | pb.PurgeResponse | pb.RepairResponse, dry_run: bool
+) -> dict[str, Any]:
+    """Convert the removed items and the totals of a maintenance job."""
+    return {
+        "dry_run": dry_run,
+        "collected": [fields_to_json(item) | {"reason": reason_label(item)} for item in result.collected],
+        "totals": fields_to_json(result.totals),
+    }

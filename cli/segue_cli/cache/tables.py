@@ -1,0 +1,155 @@
+"""Terminal output of `segue cache`.
+
+Everything is laid out for 80 columns. Fingerprints and owner ids are printed in full, because other commands take them
+as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
+
+A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, state_label, stored_bytes
+
+if TYPE_CHECKING:
+    from segue_cli.cache.verify import Fault
+
+_HASH_DIGITS = 16
+
+
+def format_size(size: float) -> str:
+    """Format a number of bytes with a binary unit, such as "1.5 KiB"."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
+def print_summaries(summaries: Iterable[OwnerSummary]) -> None:
+    """Print one table per model with a row per owner. The summaries must be sorted by model."""
+    for index, (fingerprint, rows) in enumerate(groupby(summaries, key=lambda summary: summary.fingerprint)):
+        if index:
+            typer.echo()
+        typer.echo(f"model {fingerprint}")
+        table = _table(["owner"], ["chunks", "size", "on SSD", "pins", "last use"])
+        for row in rows:
+            table.add_row(
+                row.owner,
+                str(row.chunks + row.tails),
+                format_size(row.bytes),
+                str(sum(row.replicas.values())),
+                str(row.pinned),
+                format_day(row.last_use_day),
+            )
+        _print(table)
+
+
+def print_chunks(chunks: Iterable[pb.ListedChunk]) -> None:
+    """Print one table per model and owner with a row per chunk."""
+    ordered = sorted(chunks, key=lambda row: (row.fingerprint, row.chunk.owner, row.chunk.start, row.chunk.hash))
+    groups = groupby(ordered, key=lambda row: (row.fingerprint, row.chunk.owner))
+    for index, ((fingerprint, owner), rows) in enumerate(groups):
+        if index:
+            typer.echo()
+        typer.echo(f"model {fingerprint}\nowner {owner}")
+        table = _table(["hash", "tokens"], ["size", "on SSD", "pinned", "last use"])
+        for row in rows:
+            table.add_row(
+                row.chunk.hash[:_HASH_DIGITS],
+                _token_range(row.chunk),
+                format_size(stored_bytes(row.chunk)),
+                str(len(ready_volumes(row))),
+                "yes" if row.HasField("pin") else "-",
+                format_day(row.last_use_day),
+            )
+        _print(table)
+
+
+def print_chunk_details(listed: pb.ListedChunk, chain: Sequence[pb.Chunk]) -> None:
+    """Print one chunk. `chain` holds its ancestors and the chunk itself."""
+    chunk = listed.chunk
+    table = _table(["field", "value"])
+    table.show_header = False
+    table.add_row("hash", chunk.hash)
+    table.add_row("parent", chunk.parent)
+    table.add_row("model", listed.fingerprint)
+    table.add_row("owner", chunk.owner)
+    table.add_row("tokens", _token_range(chunk))
+    table.add_row("size", format_size(stored_bytes(chunk)))
+    table.add_row("last use", format_day(listed.last_use_day))
+    table.add_row("days used", str(listed.use_days))
+    if listed.HasField("pin"):
+        table.add_row("pinned by", f"{listed.pin.pinned_by or '-'} ({listed.pin.reason or 'no reason given'})")
+    for receipt in chunk.receipts:
+        table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
+    for replica in listed.replicas:
+        table.add_row("on SSD", f"{replica.volume_id} {replica.group} {state_label(replica)}")
+    table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
+    _print(table)
+
+
+def print_removals(items: Sequence[pb.Collected], dry_run: bool) -> None:
+    """Print the number and size of removed items by kind and reason."""
+    if not items:
+        typer.echo("nothing to remove")
+        return
+    counts: Counter[tuple[str, str]] = Counter()
+    sizes: Counter[tuple[str, str]] = Counter()
+    for item in items:
+        row = (_kind(item), reason_label(item).replace("_", " "))
+        counts[row] += 1
+        sizes[row] += item.bytes
+    table = _table(["kind", "reason"], ["would remove" if dry_run else "removed", "size"])
+    for row in sorted(counts):
+        table.add_row(*row, str(counts[row]), format_size(sizes[row]) if sizes[row] else "-")
+    _print(table)
+
+
+def print_faults(faults: Iterable[Fault]) -> None:
+    for fault in faults:
+        print_problem(f"{fault.hash[:_HASH_DIGITS]}  {fault.reason}  {fault.group}".rstrip(), fault.detail)
+
+
+def print_problem(heading: str, detail: str) -> None:
+    """Print a heading line and an indented explanation."""
+    typer.echo(heading)
+    typer.echo(textwrap.fill(detail, Console().width, initial_indent="  ", subsequent_indent="  "))
+
+
+def _kind(item: pb.Collected) -> str:
+    if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
+        return "upload"
+    if item.key.startswith("responses/"):
+        return "response"
+    if item.key:
+        return "object"
+    return "replica" if item.volume_id else "chunk"
+
+
+def _token_range(chunk: pb.Chunk) -> str:
+    return f"{chunk.start}-{chunk.end}{' tail' if chunk.tail else ''}"
+
+
+def _table(text_columns: Sequence[str], number_columns: Sequence[str] = ()) -> Table:
+    """Create a table whose cells wrap instead of being cut off."""
+    table = Table(box=None, header_style="bold", pad_edge=False)
+    for name in text_columns:
+        table.add_column(name, overflow="fold")
+    for name in number_columns:
+        table.add_column(name, justify="right", overflow="fold")
+    return table
+
+
+def _print(table: Table) -> None:
+    Console(markup=False, emoji=False).print(table)  # Pins contain user-supplied text.

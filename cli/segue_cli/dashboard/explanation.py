@@ -1,0 +1,57 @@
+"""Say in a few sentences why a request went to its worker. docs/routing.md describes the rules behind them."""
+
+from __future__ import annotations
+
+from segue.contracts.v1 import catalog_pb2, common_pb2
+from segue.controller.routing.pick import tie_limit_ms
+from segue_cli.decisions.records import decline_name, outcome_name, tier_name
+
+_PLACES = {
+    "gpu": "in its device memory",
+    "inflight": "in a prefill that it was running",
+    "ram": "in its RAM",
+    "ssd": "on its SSD",
+    "peer": "on a peer",
+    "object": "in the object store",
+}
+
+
+def explain(record: catalog_pb2.DecisionRecord) -> list[str]:
+    """Explain the plan's first offer, and then every attempt that did not complete."""
+    chosen = record.ranked[record.attempts[0].choice]
+    sentences = [_reason(record, chosen)]
+    if chosen.cached_tokens:
+        place = _PLACES.get(tier_name(chosen), "cached")
+        total = record.prompt_tokens + record.resumed_at
+        sentences.append(f"The router found {chosen.cached_tokens:,} of the {total:,} input tokens {place}.")
+    else:
+        sentences.append("The plan was to compute the whole input.")
+    if record.held_ms:
+        sentences.append(f"The request waited {record.held_ms:,.0f} ms while other workers prefilled a shared prefix.")
+    if any(attempt.outcome != catalog_pb2.ATTEMPT_OUTCOME_COMPLETED for attempt in record.attempts):
+        for attempt in record.attempts:
+            outcome = ", ".join(filter(None, (outcome_name(attempt), decline_name(attempt), attempt.detail)))
+            sentences.append(f"Attempt {attempt.attempt} on {record.ranked[attempt.choice].worker}: {outcome}.")
+    return sentences
+
+
+def _reason(record: catalog_pb2.DecisionRecord, chosen: common_pb2.Candidate) -> str:
+    worker = chosen.worker
+    if any(pruned.reason == "not-preferred" for pruned in record.pruned):
+        return f"{worker} had just computed this input, so it got the first offer."
+    others = [candidate for candidate in record.ranked if candidate.worker != worker]
+    if not others and all(candidate.tier == common_pb2.TIER_GPU for candidate in record.ranked):
+        return f"{worker} was the only candidate with the prefix on its device, so the router looked no further."
+    if not others:
+        return f"{worker} was the only worker that the router ranked."
+    rival = min(others, key=lambda candidate: candidate.ttft_ms)
+    times = f"{chosen.ttft_ms:,.0f} ms against {rival.ttft_ms:,.0f} ms on {rival.worker}"
+    if rival.ttft_ms > tie_limit_ms(chosen.ttft_ms):
+        return f"{worker} had the lowest predicted TTFT: {times}."
+    if rival.worker in record.avoid and worker not in record.avoid:
+        return f"{worker} was chosen because {rival.worker} had just failed this request ({times})."
+    if record.ranked[0].worker != worker:
+        return f"{worker} was chosen because {record.ranked[0].worker} could no longer take the offer ({times})."
+    if record.band_ms or record.draw_tokens:
+        return f"{worker} was chosen to spread a burst of requests that share a prefix ({times})."
+    return f"{worker} won a tie ({times}). Ties go to the longest prefix on the device, then by a hash."

@@ -1,0 +1,172 @@
+"""Serve the dashboard's page and its API on loopback.
+
+The server calls the cluster with the user's certificate and API key, so it must not do that for anyone else:
+
+- Other users of the machine lack the random token, which is in the link and which every API call must present.
+- A web page that points its own DNS name at 127.0.0.1 sends that name as `Host`, and is refused.
+- Any other web page sends its `Origin`, and is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path
+
+import httpx
+from starlette.applications import Starlette
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from segue.supervision import spawn
+from segue_cli.connection import Target
+from segue_cli.dashboard.explanation import explain
+from segue_cli.decisions.records import to_json
+from segue_cli.overview import RPC_TIMEOUT_S, ClusterReader, open_reader
+from segue_ingress.http.server import HttpServer
+
+_LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost)(:\d+)?")  # An SSH tunnel may change the port.
+_RESPONSE_HEADERS = {
+    "content-security-policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "x-content-type-options": "nosniff",
+    "cache-control": "no-store",
+}
+_MAX_REQUESTS = 64
+_API_TIMEOUT = httpx.Timeout(600.0, connect=RPC_TIMEOUT_S)  # A long prefill on a CPU takes minutes.
+
+
+@asynccontextmanager
+async def serve_dashboard(
+    router: Target, catalog: str | None, api_url: str | None, *, api_key: str = "none", port: int = 0
+) -> AsyncIterator[str]:
+    """Serve the dashboard for the duration of the context, and yield its link.
+
+    Args:
+        router: The router's address, and the TLS files for it and the catalog.
+        catalog: HOST:PORT of the catalog. Without it, the page shows no requests.
+        api_url: Base URL of the HTTP API, ending in `/v1`. Without it, the page has no chat.
+        api_key: Used unless the user enters another key in the page.
+        port: The port on 127.0.0.1, or 0 for a free one.
+
+    Raises:
+        StartError: If the port is in use or the TLS files cannot be used.
+    """
+    token = secrets.token_hex(16)
+    # The proxy settings in the environment do not apply to loopback, and httpx fails on some of them.
+    is_remote = api_url is not None and not _LOOPBACK_HOST.fullmatch(httpx.URL(api_url).host)
+    # Reusing an idle connection would race with the ingress's keep-alive timeout.
+    limits = httpx.Limits(max_keepalive_connections=0)
+    async with (
+        open_reader(router, catalog) as reader,
+        aclosing(httpx.AsyncClient(timeout=_API_TIMEOUT, limits=limits, trust_env=is_remote)) as http,
+    ):
+        app = _guard(_Api(reader, http, api_url, api_key).application(), token)
+        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS)
+        serving = spawn(server.run(), "dashboard")
+        try:
+            await server.wait_started()
+            yield f"http://{server.target}/#{token}"
+        finally:
+            server.stop()
+            await http.aclose()  # This ends running chats, which the server would wait for.
+            await server.wait_stopped(3 * RPC_TIMEOUT_S)
+            serving.cancel()
+            await asyncio.wait([serving])
+
+
+class _Api:
+    """The page's API. Errors have the form of the ingress's errors."""
+
+    def __init__(self, reader: ClusterReader, http: httpx.AsyncClient, api_url: str | None, api_key: str) -> None:
+        self._reader = reader
+        self._http = http
+        self._api_url = api_url
+        self._api_key = api_key
+
+    def application(self) -> Starlette:
+        return Starlette(
+            routes=[
+                Route("/api/overview", self._overview),
+                Route("/api/decisions", self._decisions),
+                Route("/api/models", self._relay),
+                Route("/api/chat/completions", self._relay, methods=["POST"]),
+                Mount("/", StaticFiles(directory=Path(__file__).with_name("static"), html=True)),
+            ]
+        )
+
+    async def _overview(self, request: Request) -> Response:
+        return JSONResponse(asdict(await self._reader.overview()))
+
+    async def _decisions(self, request: Request) -> Response:
+        if not (request_id := request.query_params.get("request")):
+            return _error(400, "the request id is missing: add ?request=ID")
+        try:
+            records = await self._reader.decisions(request_id)
+        except ConnectionError as error:
+            return _error(502, str(error))
+        return JSONResponse([to_json(record) | {"explanation": explain(record)} for record in records])
+
+    async def _relay(self, request: Request) -> ASGIApp:
+        """Pass a call on to the ingress, and stream its answer back. If the browser leaves, the call is cancelled."""
+        if self._api_url is None:
+            return _error(503, "no API address was given: pass --url http://HOST:PORT/v1 to chat")
+        key = request.headers.get("x-api-key") or self._api_key
+        call = self._http.build_request(
+            request.method,
+            self._api_url.rstrip("/") + request.url.path.removeprefix("/api"),
+            content=await request.body(),
+            headers={b"authorization": f"Bearer {key}".encode(), b"content-type": b"application/json"},
+        )
+        try:
+            answer = await self._http.send(call, stream=True)
+        except httpx.HTTPError as error:
+            return _error(502, f"API at {self._api_url}: {str(error) or type(error).__name__}")
+
+        async def body() -> AsyncIterator[bytes]:
+            with suppress(httpx.HTTPError):  # The page reports a stream that ends early.
+                async for data in answer.aiter_bytes():
+                    yield data
+
+        async def respond(scope: Scope, receive: Receive, send: Send) -> None:
+            async with aclosing(answer):
+                await StreamingResponse(body(), answer.status_code, media_type="text/plain")(scope, receive, send)
+
+        return respond
+
+
+def _guard(app: ASGIApp, token: str) -> ASGIApp:
+    """Refuse requests that do not come from the user's own page, and add the security headers to every response."""
+
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(_RESPONSE_HEADERS)
+            await send(message)
+
+        refusal = _refusal(scope["path"], Headers(scope=scope), token)
+        await (_error(403, refusal) if refusal else app)(scope, receive, send_with_headers)
+
+    return guarded
+
+
+def _refusal(path: str, headers: Headers, token: str) -> str | None:
+    host, origin = headers.get("host", ""), headers.get("origin")
+    if not _LOOPBACK_HOST.fullmatch(host):
+        return f"host {host!r} is not allowed: open the dashboard at 127.0.0.1 or localhost"
+    if origin not in (None, f"http://{host}"):
+        return f"origin {origin!r} is not allowed: only the dashboard's own page may call it"
+    if path.startswith("/api/") and not secrets.compare_digest(headers.get("x-token", "").encode(), token.encode()):
+        return "this link is incomplete or out of date: open the one that `segue up` or `segue dashboard` printed"
+    return None
+
+
+def _error(status: int, message: str) -> Response:
+    return JSONResponse({"error": {"message": message}}, status)

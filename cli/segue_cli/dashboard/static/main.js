@@ -1,0 +1,121 @@
+// Poll the cluster's overview (cli/segue_cli/overview.py) and draw it.
+
+import { startChat } from "./chat.js";
+import {
+  SOURCES, bar, byId, call, clock, count, duration, empty, html, key, percent, problem, sleep, sum, table,
+} from "./common.js";
+import { markChosen, showDecision } from "./decision.js";
+import { ttftChart } from "./ttft_chart.js";
+
+const REFRESH_MS = 1000;
+const drawn = new Map();
+
+/** Redraw an element only if its data has changed, so that clicks, focus and selected text survive a refresh. */
+function draw(id, data, render) {
+  const json = JSON.stringify(data);
+  if (drawn.get(id) === json) return;
+  drawn.set(id, json);
+  byId(id).replaceChildren(...[render(data)].flat());
+}
+
+const badge = (state) => html("span", { class: `badge ${state}` }, state);
+
+function figures({ fleet, traffic }) {
+  const total = (field) => sum(fleet.workers.map(field));
+  const figure = (name, value, note) =>
+    html("div", {}, html("dt", {}, name), html("dd", {}, value ?? "–"), html("dd", { class: "muted" }, note ?? ""));
+  return [
+    figure(
+      "Workers ready",
+      fleet && `${total((worker) => worker.state === "ready")} of ${fleet.workers.length}`,
+      fleet && `${total((worker) => worker.running)} running`,
+    ),
+    figure(
+      "Requests waiting",
+      fleet && count(fleet.queued + total((worker) => worker.waiting)),
+      fleet && `${count(fleet.queued)} in this router`,
+    ),
+    figure("Cache hit rate", percent(traffic?.hit_rate), traffic && `latest ${traffic.requests.length} requests`),
+    figure("Median TTFT", duration(traffic?.ttft_p50_ms), traffic && `p95 ${duration(traffic.ttft_p95_ms)}`),
+    figure("Prediction error", percent(traffic?.prediction_error), traffic && "median, of TTFT"),
+  ];
+}
+
+function workers(fleet) {
+  if (!fleet) return empty("The router cannot be reached.");
+  if (!fleet.workers.length) return empty("No worker has registered yet. Loading a model can take minutes.");
+  const columns = [
+    ["Worker"], ["State"], ["Model", "muted"], ["Running", "number"], ["Waiting", "number"], ["Queue delay", "number"],
+    [["KV cache ", key("used", "in use"), key("cached", "cached")], "grow"], ["Tokens", "number"],
+  ];
+  const load = (worker) => [
+    `${worker.running} / ${worker.lanes}`,
+    count(worker.waiting),
+    duration(worker.queue_ms),
+    bar({ used: worker.kv_used_tokens, cached: worker.kv_cached_tokens }, worker.kv_total_tokens),
+    `${count(worker.kv_used_tokens + worker.kv_cached_tokens)} / ${count(worker.kv_total_tokens)}`,
+  ];
+  return table(columns, fleet.workers.map((worker) => [
+    html("b", {}, worker.name),
+    badge(worker.state),
+    worker.models.join(", "),
+    ...(worker.kv_total_tokens ? load(worker) : ["–", "–", "–", "no heartbeat", "–"]),
+  ]));
+}
+
+function tiers({ tokens }) {
+  const total = sum(Object.values(tokens));
+  if (!total) return empty("No request has had an answer yet.");
+  const columns = [["KV cache from"], ["", "grow"], ["Tokens", "number"], ["Share", "number"]];
+  return table(columns, Object.entries(tokens).map(([source, size]) =>
+    [key(source, SOURCES[source]), bar({ [source]: size }, total), count(size), percent(size / total)]));
+}
+
+function requests(traffic) {
+  const columns = [["Time"], ["Worker"], ["Prompt", "number"], ["KV cache from", "grow"], ["TTFT", "number"]];
+  const list = table(columns, traffic.requests.map((request) => [
+    html("button", { class: "link", title: request.request_id }, clock(request.decided_ms)),
+    request.worker,
+    count(request.prompt_tokens),
+    request.outcome === "completed" ? bar(request.tokens) : badge(request.outcome),
+    duration(request.measured_ttft_ms),
+  ]));
+  traffic.requests.forEach(({ request_id }, index) => {
+    const row = list.tBodies[0].rows[index];
+    row.dataset.request = request_id;
+    row.onclick = () => showDecision(request_id);
+  });
+  return list;
+}
+
+/** Wrap the renderer of a panel that needs at least one request. */
+const withRequests = (render) => (traffic) => {
+  if (!traffic) return empty("The catalog's decision records are not available.");
+  if (!traffic.requests.length) return empty("No requests yet. Each appears a few seconds after it ends.");
+  return render(traffic);
+};
+
+async function refresh() {
+  const overview = await call("overview").then((response) => response.json());
+  const { router, fleet, traffic } = overview;
+  draw("problems", [overview.fleet_error, overview.traffic_error].filter(Boolean), (texts) => texts.map(problem));
+  draw("router", [router, fleet?.readiness ?? "unreachable"], ([, state]) => [`router ${router} `, badge(state)]);
+  draw("figures", overview, figures);
+  draw("workers", fleet, workers);
+  draw("tiers", traffic, withRequests(tiers));
+  draw("ttft", traffic, withRequests(ttftChart));
+  draw("requests", traffic, withRequests(requests));
+  markChosen();
+}
+
+startChat();
+while (true) {
+  try {
+    if (!document.hidden) await refresh();
+    document.body.classList.remove("stale");
+  } catch (error) {
+    draw("problems", error.message, problem);
+    document.body.classList.add("stale");
+  }
+  await sleep(REFRESH_MS);
+}

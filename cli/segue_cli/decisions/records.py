@@ -1,0 +1,137 @@
+"""Convert between decision records and the text of `segue decisions`: filter values, enum names and JSON."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+from typing import Any
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import common_pb2
+
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
+
+
+def _enum_numbers(enum: Any, prefix: str) -> dict[str, int]:
+    return {name.removeprefix(prefix).lower().replace("_", "-"): number for name, number in enum.items()}
+
+
+OUTCOMES = {name: number for name, number in _enum_numbers(pb.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if number}
+DECLINES = {
+    name: number for name, number in _enum_numbers(common_pb2.DeclineReason, "DECLINE_REASON_").items() if number
+}
+_OUTCOME_NAMES = {number: name for name, number in OUTCOMES.items()}
+_DECLINE_NAMES = {number: name for name, number in DECLINES.items()}
+_TIER_NAMES = {number: name for name, number in _enum_numbers(common_pb2.Tier, "TIER_").items()}
+
+
+def outcome_name(attempt: pb.DecisionAttempt) -> str:
+    """Return how an attempt ended, such as `completed` or `timed-out`."""
+    return _OUTCOME_NAMES.get(attempt.outcome, "unknown")
+
+
+def decline_name(attempt: pb.DecisionAttempt) -> str:
+    """Return why the worker declined, such as `queue-full`, or an empty string if it did not."""
+    return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
+
+
+def tier_name(prefix: common_pb2.Candidate | common_pb2.TierTokens) -> str:
+    """Return the tier of a candidate's cached prefix or of restored tokens; `none` means a full prefill."""
+    return _TIER_NAMES.get(prefix.tier, "unknown")
+
+
+def parse_reason(name: str) -> tuple[int, int]:
+    """Parse `--reason` into the enum numbers (outcome, decline reason), where 0 matches anything.
+
+    Raises:
+        ValueError: If the name is in neither enum.
+    """
+    normalized = name.lower().replace("_", "-")
+    if not normalized:
+        return 0, 0
+    if normalized in OUTCOMES:
+        return OUTCOMES[normalized], 0
+    if normalized in DECLINES:
+        return 0, DECLINES[normalized]
+    raise ValueError(f"{name!r} is not a known reason: use one of {', '.join([*OUTCOMES, *DECLINES])}")
+
+
+def parse_time(text: str, now_ms: int) -> int:
+    """Parse an age such as `15m`, or an ISO 8601 time (local by default), into Unix ms. Empty text gives 0.
+
+    Raises:
+        ValueError: If the text has neither form.
+    """
+    if not text:
+        return 0
+    duration = _DURATION.fullmatch(text)
+    if duration:
+        return max(1, now_ms - round(float(duration[1]) * _UNIT_SECONDS[duration[2]] * 1_000))
+    try:
+        return round(dt.datetime.fromisoformat(text).timestamp() * 1_000)
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not a time: use an age such as 90s, 15m, 2h or 3d, or an ISO 8601 time"
+        ) from None
+
+
+def format_time(unix_ms: int) -> str:
+    """Format a timestamp as local time with milliseconds."""
+    return dt.datetime.fromtimestamp(unix_ms / 1_000).isoformat(" ", "milliseconds")
+
+
+def to_json(record: pb.DecisionRecord) -> dict[str, Any]:
+    """Return a record as JSON-compatible values, with score terms in full precision."""
+    return {
+        "request_id": record.request_id,
+        "plan_id": record.plan_id,
+        "decided_ms": record.decided_ms,
+        "router": record.router,
+        "model": record.model,
+        "fingerprint": record.fingerprint,
+        "worker": record.worker,
+        "prompt_tokens": record.prompt_tokens,
+        "resumed_at": record.resumed_at,
+        "facts_revision": record.facts_revision,
+        "avoid": list(record.avoid),
+        "tiebreak_key": record.drawn_by,
+        "tiebreak_offset": record.seat,
+        "tiebreak_window_ms": record.band_ms,
+        "tiebreak_min_cached_tokens": record.draw_tokens,
+        "held_ms": record.held_ms,
+        "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],
+        "ranked": [_candidate_to_json(record, index) for index in range(len(record.ranked))],
+        "pruned": {pruned.reason: pruned.count for pruned in record.pruned},
+    }
+
+
+def _attempt_to_json(attempt: pb.DecisionAttempt) -> dict[str, Any]:
+    usage, timings = attempt.usage, attempt.timings
+    return {
+        "attempt": attempt.attempt,
+        "choice": attempt.choice,
+        "outcome": outcome_name(attempt),
+        "decline": decline_name(attempt),
+        "detail": attempt.detail,
+        "predicted_ttft_ms": attempt.predicted_ttft_ms,
+        "measured_ttft_ms": attempt.measured_ttft_ms if attempt.HasField("measured_ttft_ms") else None,
+        "usage": {
+            "prompt_tokens": usage.prompt_tokens,
+            "cached_tokens": usage.cached_tokens,
+            "restored_tokens": usage.restored_tokens,
+            "computed_tokens": usage.computed_tokens,
+            "generated_tokens": usage.generated_tokens,
+        },
+        "timings": {field.name: getattr(timings, field.name) for field in timings.DESCRIPTOR.fields},
+    }
+
+
+def _candidate_to_json(record: pb.DecisionRecord, index: int) -> dict[str, Any]:
+    candidate = record.ranked[index]
+    row = {field.name: getattr(candidate, field.name) for field in candidate.DESCRIPTOR.fields}
+    row["tier"] = tier_name(candidate)
+    if index < len(record.terms):
+        terms = record.terms[index]
+        row |= {field.name: getattr(terms, field.name) for field in terms.DESCRIPTOR.fields}
+    return row

@@ -1,0 +1,129 @@
+"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut. `--json` has more."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from rich.console import Console
+from rich.table import Table
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_cli.decisions.records import decline_name, format_time, outcome_name, tier_name
+from segue_cli.decisions.replay import ReplayResult
+from segue_cli.output import tier_label
+
+
+def print_list(records: Iterable[pb.DecisionRecord]) -> None:
+    """Print a two-line row per decision, describing its last attempt."""
+    table = _table(["request\n  decided", "worker\noutcome"], ["tier\ncached/input", "TTFT ms\npredicted"])
+    for record in records:
+        attempt = record.attempts[-1]
+        chosen = record.ranked[attempt.choice]
+        table.add_row(
+            f"{record.request_id}\n  {format_time(record.decided_ms)}",
+            f"{chosen.worker}\n{', '.join(map(_outcome, record.attempts))}",
+            f"{tier_label(tier_name(chosen))}\n{chosen.cached_tokens}/{record.prompt_tokens + record.resumed_at}",
+            f"{_measured_ttft(attempt)}\n{attempt.predicted_ttft_ms:.1f}",
+        )
+    # An id on one line can be copied into `segue decisions show`, unless a client chose a very long one.
+    table.columns[0].no_wrap = all(len(str(cell).splitlines()[0]) <= 41 for cell in table.columns[0].cells)
+    _console().print(table)
+
+
+def print_decision(record: pb.DecisionRecord) -> None:
+    """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates.
+
+    "load" is the time to bring the cached prefix into host memory, not a measure of how busy the worker is.
+    """
+    console = _console()
+    console.print(_summary(record))
+    console.print("\nAttempts (measured, ms)", _attempts(record))
+    console.print("\nCandidates, best first (predicted, ms; → marks an attempt)", _candidates(record))
+    console.print("TTFT = max(queue, load) + restore + prefill + first\n")
+
+
+def print_replay(replayed: int, different: Sequence[ReplayResult], skipped: Mapping[str, int]) -> None:
+    """Print each difference, then the totals."""
+    console = _console()
+    for result in different:
+        console.print(f"{format_time(result.decided_ms)}  {result.request_id}, plan {result.plan_id}")
+        for difference in result.differences:
+            console.print(f"  {difference.kind.value}: {difference.detail}")
+    console.print(f"{replayed} replayed, {len(different)} different")
+    for reason, count in sorted(skipped.items()):
+        console.print(f"{count} skipped: {reason}")
+
+
+def _summary(record: pb.DecisionRecord) -> Table:
+    table = _table(["", ""], [])
+    table.show_header = False
+    resumed = f", resumed after {record.resumed_at} generated tokens" if record.resumed_at else ""
+    table.add_row("request", f"{record.request_id}, plan {record.plan_id}")
+    table.add_row("decided", f"{format_time(record.decided_ms)} by router {record.router}")
+    table.add_row("model", f"{record.model} ({record.fingerprint[:16]})")
+    table.add_row("prompt", f"{record.prompt_tokens} tokens{resumed}")
+    table.add_row("catalog", f"revision {record.facts_revision}" if record.facts_revision else "cached entries only")
+    if record.held_ms:
+        table.add_row("held", f"{record.held_ms:.1f} ms, while other workers prefilled a shared prefix")
+    if record.avoid:
+        table.add_row("avoided", ", ".join(record.avoid))
+    if record.pruned:
+        table.add_row("pruned", ", ".join(f"{pruned.count} {pruned.reason}" for pruned in record.pruned))
+    for attempt in record.attempts:
+        detail = f": {attempt.detail}" if attempt.detail else ""
+        table.add_row(f"attempt {attempt.attempt}", _outcome(attempt) + detail)
+    return table
+
+
+def _attempts(record: pb.DecisionRecord) -> Table:
+    table = _table(["#", "worker"], ["cached", "generated", "queue", "restore", "prefill", "first", "TTFT"])
+    for attempt in record.attempts:
+        timings = attempt.timings
+        phases_ms = (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms)
+        table.add_row(
+            str(attempt.attempt),
+            record.ranked[attempt.choice].worker,
+            str(attempt.usage.cached_tokens),
+            str(attempt.usage.generated_tokens),
+            *(f"{value:.1f}" for value in phases_ms),
+            _measured_ttft(attempt),
+        )
+    return table
+
+
+def _candidates(record: pb.DecisionRecord) -> Table:
+    table = _table(["", "worker"], ["tier", "cached", "queue", "load", "restore", "prefill", "first", "TTFT"])
+    attempts = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
+    for index, candidate in enumerate(record.ranked):
+        prefill_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
+        terms_ms = (candidate.queue_ms, candidate.load_ms, candidate.restore_ms, prefill_ms, candidate.first_token_ms)
+        table.add_row(
+            attempts.get(index, ""),
+            candidate.worker,
+            tier_label(tier_name(candidate)),
+            str(candidate.cached_tokens),
+            *(f"{value:.1f}" for value in (*terms_ms, candidate.ttft_ms)),
+        )
+    return table
+
+
+def _table(text_columns: Sequence[str], value_columns: Sequence[str]) -> Table:
+    table = Table(box=None, header_style="bold", pad_edge=False, collapse_padding=True)
+    for heading in text_columns:
+        table.add_column(heading, overflow="fold")
+    for heading in value_columns:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
+
+
+def _console() -> Console:
+    # Request ids and error details come from outside and must not be read as markup.
+    return Console(markup=False, highlight=False)
+
+
+def _outcome(attempt: pb.DecisionAttempt) -> str:
+    return f"{outcome_name(attempt)} ({decline_name(attempt)})" if attempt.decline else outcome_name(attempt)
+
+
+def _measured_ttft(attempt: pb.DecisionAttempt) -> str:
+    return f"{attempt.measured_ttft_ms:.1f}" if attempt.HasField("measured_ttft_ms") else "-"

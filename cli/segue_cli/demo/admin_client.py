@@ -1,0 +1,162 @@
+"""Inspect and disturb a local cluster through its gRPC services, for the demo and the end-to-end tests.
+
+Checkpoints and heartbeats are asynchronous, so a script has to wait for them before it kills a worker. Every `wait_*`
+method polls, and raises `WaitTimeoutError` at its deadline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import grpc.aio
+import httpx
+from prometheus_client.parser import text_string_to_metric_families
+
+from segue.continuation.chain import TAIL_TOKENS
+from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.contracts.v1 import (
+    catalog_pb2,
+    catalog_pb2_grpc,
+    common_pb2,
+    router_pb2,
+    router_pb2_grpc,
+    worker_pb2,
+    worker_pb2_grpc,
+)
+from segue.service.access import Role
+from segue_cli.embedded.cluster import Cluster, WorkerHandle
+from segue_cli.embedded.polling import poll
+
+_RPC_TIMEOUT_S = 60.0
+
+
+class AdminClient:
+    """Query a cluster about one model and the default tenant.
+
+    Attributes:
+        catalog: Stub of the catalog.
+        router: Stub of the first router.
+    """
+
+    def __init__(self, cluster: Cluster, model: str) -> None:
+        self._cluster = cluster
+        self._model = model
+        self._salt = salt(DEFAULT_TENANT, bytes.fromhex(cluster.tenant_secret))
+        self._catalog_channel = cluster.open_channel(cluster.catalog_target, Role.CATALOG)
+        self._router_channels = [cluster.open_channel(target, Role.ROUTER) for target in cluster.router_targets]
+        self._routers = [router_pb2_grpc.RouterStub(channel) for channel in self._router_channels]
+        self.catalog = catalog_pb2_grpc.CatalogStub(self._catalog_channel)
+        self.router = self._routers[0]
+
+    async def aclose(self) -> None:
+        for channel in (self._catalog_channel, *self._router_channels):
+            await channel.close(None)
+
+    async def explain(self, tokens: Sequence[int]) -> router_pb2.ExplainResponse:
+        """Ask the router how it would route this prompt now."""
+        request = router_pb2.ExplainRequest(model=self._model, tokens=tokens, max_new_tokens=16, tenant_salt=self._salt)
+        response: router_pb2.ExplainResponse = await self.router.Explain(request, timeout=_RPC_TIMEOUT_S)
+        return response
+
+    async def page_size(self) -> int:
+        """Return the tokens per KV cache page (vLLM's block size) that the workers report."""
+        async for _ in poll("the router has a worker's heartbeat"):
+            response = await self.router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_RPC_TIMEOUT_S)
+            if size := max((status.heartbeat.page_tokens for status in response.workers), default=0):
+                break
+        return size
+
+    async def wait_until_resident(self, tokens: Sequence[int]) -> None:
+        """Wait until the router's best candidate has a prefix of `tokens` in device memory."""
+        async for _ in poll(f"the router knows that a prefix of {len(tokens)} tokens is in device memory"):
+            ranked = (await self.explain(tokens)).ranked
+            if ranked and ranked[0].tier == common_pb2.TIER_GPU:
+                return
+
+    async def wait_until_durable(self, tokens: Sequence[int], volume_id: str | None = None) -> None:
+        """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
+
+        Args:
+            tokens: Tokens that a worker has processed.
+            volume_id: Also wait until this worker disk holds a replica of every chunk.
+        """
+        name = catalog_pb2.ResolveNameRequest(name=self._model)
+        fingerprint = (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0].fingerprint
+        unit = await self.page_size() if self._cluster.spec.engine == "vllm" else TAIL_TOKENS
+        length = len(tokens) - len(tokens) % unit
+        request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=self._salt, tokens=tokens)
+        async for _ in poll(f"the KV cache of {length} tokens is stored"):
+            response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
+            entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)
+            stored = entries[-1].chunk.end if entries else 0
+            on_volume = all(volume_id in {replica.volume_id for replica in entry.replicas} for entry in entries)
+            if stored >= length and (volume_id is None or on_volume):
+                return
+
+    async def wait_for_worker(self, name: str, newer_than: int = 0) -> None:
+        """Wait until every router can use a process of this worker whose epoch is above `newer_than`."""
+        async for _ in poll(f"every router can use {name} with an epoch above {newer_than}", timeout_s=900):
+            if min(await self._routable_epochs(name)) > newer_than:
+                return
+
+    async def wait_until_worker_gone(self, name: str) -> None:
+        """Wait until no router would send a request to this worker."""
+        async for _ in poll(f"no router uses {name}"):
+            if not any(await self._routable_epochs(name)):
+                return
+
+    async def kill_worker(self, worker: WorkerHandle) -> None:
+        """Send SIGKILL to a worker and wait until the routers have noticed. The supervisor may restart it."""
+        worker.child.kill()
+        await worker.child.wait_crashed()
+        await self.wait_until_worker_gone(worker.name)
+
+    async def busiest_worker(self) -> WorkerHandle:
+        """Return the worker that is running the most requests."""
+        workers = list(self._cluster.workers.values())
+        loads = [len((await describe(worker.target)).assignments) for worker in workers]
+        return workers[loads.index(max(loads))]
+
+    async def _routable_epochs(self, name: str) -> list[int]:
+        """Return the worker's epoch at each router, or 0 where that router cannot use the worker."""
+        epochs = []
+        for router in self._routers:
+            request = router_pb2.ListWorkersRequest()
+            response = await router.ListWorkers(request, timeout=_RPC_TIMEOUT_S, wait_for_ready=True)
+            routable = {
+                status.endpoint.worker: status.endpoint.epoch for status in response.workers if is_routable(status)
+            }
+            epochs.append(routable.get(name, 0))
+        return epochs
+
+
+def is_routable(status: router_pb2.WorkerStatus) -> bool:
+    """Return whether the router that reported this status would send requests to the worker."""
+    current = status.heartbeat.epoch == status.endpoint.epoch
+    return current and status.listed and bool(status.tunnels) and not status.heartbeat.draining
+
+
+async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse:
+    """Make the worker at HOST:PORT refuse new requests, finish its running ones and publish its KV cache."""
+    async with grpc.aio.insecure_channel(target) as channel:
+        response: worker_pb2.DrainResponse = await worker_pb2_grpc.WorkerStub(channel).Drain(
+            worker_pb2.DrainRequest(grace_ms=grace_ms), timeout=grace_ms / 1e3 + _RPC_TIMEOUT_S
+        )
+        return response
+
+
+async def describe(target: str) -> worker_pb2.DescribeResponse:
+    """Return the identity, running requests and KV cache usage of the worker at HOST:PORT."""
+    async with grpc.aio.insecure_channel(target) as channel:
+        response: worker_pb2.DescribeResponse = await worker_pb2_grpc.WorkerStub(channel).Describe(
+            worker_pb2.DescribeRequest(), timeout=_RPC_TIMEOUT_S
+        )
+        return response
+
+
+async def read_metric(http: httpx.AsyncClient, url: str, name: str, **labels: str) -> float:
+    """Scrape a `/metrics` URL and return the sum of one metric's samples that have these labels."""
+    response = await http.get(url, timeout=_RPC_TIMEOUT_S)
+    families = text_string_to_metric_families(response.raise_for_status().text)
+    samples = [sample for family in families for sample in family.samples if sample.name == name]
+    return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())

@@ -1,0 +1,134 @@
+"""Run `segue demo`: start a temporary cluster, play a scenario on it, and report the results.
+
+With the echo engine, the workers repeat the prompt instead of running a model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import platform
+import tempfile
+import time
+from collections.abc import Mapping
+from contextlib import aclosing
+from importlib import metadata
+from pathlib import Path
+from typing import TextIO
+
+import grpc.aio
+import httpx
+
+from segue_cli.connection import console
+from segue_cli.demo.admin_client import AdminClient
+from segue_cli.demo.api_client import ApiClient, StreamBrokenError
+from segue_cli.demo.echo import ECHO_WORKER_SETTINGS, run_echo_scenario
+from segue_cli.demo.report import Report
+from segue_cli.demo.scenario import Scenario
+from segue_cli.embedded.cluster import START_ERRORS, ClusterSpec, EngineName, available_cores, run_cluster
+from segue_cli.exactness import ReferenceFailedError
+
+_EXPECTED_ERRORS = (*START_ERRORS, ReferenceFailedError, StreamBrokenError)
+
+
+class _Timeline:
+    """Timestamp the demo's steps on the terminal, and the cluster's output in a log file."""
+
+    def __init__(self, log_file: TextIO) -> None:
+        self._log_file = log_file
+        self._start = time.monotonic()
+        self._last_step = ""
+
+    @property
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._start
+
+    def narrate(self, text: str) -> None:
+        _print(f"{self.elapsed_s:6.1f} s  {text}")
+
+    def show_progress(self, step: str, fraction: float) -> None:
+        if step.startswith("downloading"):
+            step = f"{step}: {int(fraction * 5) * 20}%"
+        if step != self._last_step:
+            self._last_step = step
+            self.narrate(step)
+
+    def log(self, process: str, line: str) -> None:
+        print(f"{self.elapsed_s:8.3f} {process:<10} | {line}", file=self._log_file, flush=True)
+
+
+def run(
+    *, model: str, device: str, engine: EngineName, settings: Mapping[str, str], threads: int | None, report_dir: Path
+) -> int:
+    """Run the demo and return its exit code, which is 0 if every check passed. `settings` go to the workers."""
+    # Triton's GPU kernels would otherwise round float32 products to TF32, unlike the reference.
+    os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")
+    echo = engine == "echo"
+    report_dir.mkdir(parents=True, exist_ok=True)
+    stem = report_dir / ("demo" if engine == "native" else f"demo-{engine}")
+    try:
+        with tempfile.TemporaryDirectory(prefix="segue-demo-") as state, stem.with_suffix(".log").open("w") as log:
+            timeline = _Timeline(log)
+            spec = ClusterSpec(
+                state=Path(state),
+                models=(model,),
+                device=device,
+                threads=threads,
+                engine=engine,
+                worker_settings=_worker_settings(engine, settings),
+            )
+            report = asyncio.run(_run_scenario(spec, timeline))
+    except _EXPECTED_ERRORS as error:
+        _print(f"segue demo: {error}")
+        return 1
+    except grpc.aio.AioRpcError as error:
+        _print(f"segue demo: a service failed ({error.details()}); see {stem}.log")
+        return 1
+    except KeyboardInterrupt:
+        return 130
+
+    report.print(console)
+    report.plot(stem.with_suffix(".png"))
+    document = {
+        "version": metadata.version("segue"),
+        "machine": f"{platform.machine()}, {available_cores()} cores, Python {platform.python_version()}",
+        "model": "echo" if echo else model,
+        "engine": engine,
+        "seconds": round(timeline.elapsed_s, 1),
+        **report.to_json(),
+    }
+    stem.with_suffix(".json").write_text(json.dumps(document, indent=2) + "\n")
+    passed = sum(check.passed for check in report.checks)
+    _print(
+        f"{passed} of {len(report.checks)} checks passed in {timeline.elapsed_s:.0f} s; see {stem}.json, .png and .log"
+    )
+    if not report.ok and not echo and device != "cpu":
+        remedy = "--device cpu" if engine == "native" else "a larger --model"
+        _print(f"If this ran on a GPU, prefill may have been faster than loading the cache: try {remedy}.")
+    return 0 if report.ok else 1
+
+
+def _worker_settings(engine: EngineName, given: Mapping[str, str]) -> Mapping[str, str]:
+    if engine == "echo":
+        return ECHO_WORKER_SETTINGS
+    # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
+    settings = {"dtype": "float32", **given}
+    if engine == "vllm":
+        # Workers restart four times, so they skip compilation. 32 is the smallest block size that a CPU supports.
+        settings |= {"vllm_args": f"--enforce-eager {given['vllm_args']}", "page_size": "32", "max_context": "2048"}
+    return settings
+
+
+async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
+    async with run_cluster(spec, timeline.log, timeline.show_progress) as cluster:
+        (model,) = cluster.model_folders
+        async with httpx.AsyncClient() as http, aclosing(AdminClient(cluster, model)) as admin:
+            api = ApiClient(cluster.base_url, model, http)
+            if spec.engine == "echo":
+                return await run_echo_scenario(cluster, api, admin, timeline.narrate)
+            return await Scenario(cluster, api, admin, timeline.narrate, await admin.page_size()).run()
+
+
+def _print(text: str) -> None:
+    console.print(text, markup=False, highlight=False, soft_wrap=True)

@@ -1,0 +1,65 @@
+"""The script of `segue demo --echo`, which exercises routing and resumption in seconds and without a model.
+
+Echo workers speak the real protocol and keep a real prefix cache index, but only pretend to compute. They have no KV
+cache tensors, so this script cannot show checkpoints or restores.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import httpx
+
+from segue_cli.demo.admin_client import AdminClient, read_metric
+from segue_cli.demo.api_client import ApiClient
+from segue_cli.demo.report import Report
+from segue_cli.demo.scenario import Narrator, demo_text, stream_through_kill
+from segue_cli.embedded.cluster import Cluster
+
+ECHO_WORKER_SETTINGS = {"max_requests": "4", "echo_decode_ms": "25"}
+"""Workers accept so few requests at a time that they have to decline part of the burst.
+
+They decode slowly enough that, even on a busy machine, the burst's requests overlap and a stream outlasts the kill.
+"""
+_BURST_REQUESTS = 24
+_REPLY_TOKENS = 24
+
+
+async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator) -> Report:
+    """Run the script on a ready cluster of echo workers."""
+    report = Report(await admin.page_size())
+    prompt = (await api.tokenize(demo_text()))[:600]
+    workers = sorted(cluster.workers)
+
+    narrate("[1/4] asking the router to rank the workers")
+    ranked = sorted({candidate.worker for candidate in (await admin.explain(prompt)).ranked})
+    report.check("the router ranks every worker", ranked == workers, ranked)
+
+    narrate("[2/4] sending a cold prompt and its continuation")
+    first = report.add_turn("first turn", await api.complete(prompt, _REPLY_TOKENS))
+    continuation = first.answer.all_tokens + prompt[:8]
+    await admin.wait_until_resident(continuation)
+    second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), first)
+    report.check_reuse(second, "gpu")
+
+    narrate(f"[3/4] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
+    declines_before = await _count_declines(cluster)
+    answers = await asyncio.gather(*(api.complete(prompt[: 40 + n], _REPLY_TOKENS) for n in range(_BURST_REQUESTS)))
+    declines = await _count_declines(cluster) - declines_before
+    used = sorted({answer.served.worker for answer in answers})
+    completed = sum(len(answer.served.token_ids) == _REPLY_TOKENS for answer in answers)
+    report.check("burst: busy workers decline offers", declines > 0, declines)
+    report.check("burst: every worker is used", used == workers, used)
+    report.check("burst: every request completes", completed == _BURST_REQUESTS, completed)
+
+    narrate("[4/4] kill -9 of a worker in the middle of a stream")
+    resumed = await stream_through_kill(api, admin, report, prompt)
+    undisturbed = await api.complete(prompt, len(resumed.served.token_ids))
+    resumed.exact = resumed.served.token_ids == undisturbed.served.token_ids
+    report.check(f"{resumed.name}: matches an undisturbed stream", resumed.exact, resumed.exact)
+    return report
+
+
+async def _count_declines(cluster: Cluster) -> float:
+    async with httpx.AsyncClient() as http:
+        return await read_metric(http, cluster.metrics_urls["router"], "segue_router_declines_total")

@@ -1,0 +1,201 @@
+"""The demo's script, which runs on two workers with a real model and real stores.
+
+1. A long chat starts cold. Its second turn finds the KV cache in the same worker's device memory.
+2. That worker also processes three long documents.
+3. The worker is killed. The chat continues on the other worker, which restores it from the object store.
+4. The killed worker restarts. It continues the documents from its SSD, and the chat from SSD and object store.
+5. A worker is killed in the middle of a stream, and the other worker finishes the stream.
+6. Every generated token is compared with transformers.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from importlib.resources import files
+from pathlib import Path
+
+from segue_cli.demo.admin_client import AdminClient, describe, drain
+from segue_cli.demo.api_client import ApiClient
+from segue_cli.demo.report import Report, Turn
+from segue_cli.embedded.cluster import Cluster, WorkerHandle, available_cores
+from segue_cli.exactness import reference_model
+
+Narrator = Callable[[str], None]
+"""Shows the user one line about the current step."""
+
+_CHAT_TOKENS = 1_500
+_REPLY_TOKENS = 32
+# Processed lengths at, just after and just before a boundary between 256-token chunks.
+_DOCUMENT_TOKENS = {"A": 1_536, "B": 1_537, "C": 1_791}
+_STREAM_TOKENS = 96
+_KILL_AFTER_DELTAS = 24
+_MIN_OBJECT_SPEEDUP = 5
+_MIN_SSD_SPEEDUP = 8
+_MAX_TIE_FRACTION = 0.001
+
+
+class Scenario:
+    """One run of the script. `home` is the worker that the router chooses for the first turn."""
+
+    def __init__(self, cluster: Cluster, api: ApiClient, admin: AdminClient, narrate: Narrator, page_size: int) -> None:
+        self._cluster = cluster
+        self._api = api
+        self._admin = admin
+        self._narrate = narrate
+        self._report = Report(page_size)
+        self._messages: list[dict[str, str]] = []
+        self._chat_turns: list[Turn] = []
+
+    async def run(self) -> Report:
+        home = await self._start_chat()
+        other = next(worker for worker in self._cluster.workers.values() if worker is not home)
+
+        self._narrate(f"[2/6] sending three long documents to {home.name}")
+        async with self._drained(other):
+            documents = {label: await self._send_document(label, home) for label in _DOCUMENT_TOKENS}
+
+        await self._continue_after_kill(home, other)
+
+        self._narrate(f"[4/6] {home.name} restarts and continues from its SSD")
+        await self._admin.wait_for_worker(home.name, newer_than=self._chat_turns[0].served.epoch)
+        async with self._drained(other):
+            await self._continue_from_ssd(home, documents)
+
+        self._narrate("[5/6] kill -9 of a worker in the middle of a stream")
+        prompt = await self._api.tokenize("The log of the brig, as far as it can be read.\n" + demo_text())
+        turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:700])
+        self._narrate(f"      {turn.served.worker} took over after a pause of {turn.answer.max_gap_ms:.0f} ms")
+
+        await self._check_exactness()
+        return self._report
+
+    async def _start_chat(self) -> WorkerHandle:
+        self._narrate(f"[1/6] starting a chat of about {_CHAT_TOKENS} tokens")
+        text = demo_text() * 2
+        chars_per_token = len(text) / len(await self._api.tokenize(text))
+        story = text[: int(_CHAT_TOKENS * chars_per_token)].rpartition(" ")[0]
+        first = await self._chat("chat, first turn", story + "\n\nWho was the old man?")
+        self._report.check(
+            f"{first.name}: nothing is cached", not first.served.cached_tokens, first.served.cached_tokens
+        )
+        home = self._cluster.workers[first.served.worker]
+
+        await self._admin.wait_until_resident(first.answer.processed)
+        second = await self._chat("chat, second turn", "And what was wrong with the clock?")
+        self._report.check_reuse(second, "gpu")
+        self._check_worker(second, home)
+        return home
+
+    async def _send_document(self, label: str, home: WorkerHandle) -> Turn:
+        length = _DOCUMENT_TOKENS[label]
+        tokens = await self._api.tokenize(f"A copy of the book, for reader {length % 256}.\n" + demo_text() * 2)
+        answer = await self._api.complete(tokens[: length + 1 - _REPLY_TOKENS], _REPLY_TOKENS)
+        turn = self._report.add_turn(f"document {label}", answer)
+        processed = len(answer.processed)
+        self._report.check(f"{turn.name}: processes {length} tokens", processed == length, processed)
+        self._check_worker(turn, home)
+        await self._admin.wait_until_durable(answer.processed)
+        return turn
+
+    async def _continue_after_kill(self, home: WorkerHandle, other: WorkerHandle) -> None:
+        self._narrate(f"[3/6] kill -9 of {home.name}; {other.name} restores the chat from S3")
+        _evict_from_os_cache(self._cluster.s3_server.data_dir)
+        await self._admin.kill_worker(home)
+        turn = await self._chat("chat, after kill -9", "Did the brig come back?")
+        self._report.check_reuse(turn, "object")
+        self._check_worker(turn, other)
+        self._check_speedup(turn, self._chat_turns[0], _MIN_OBJECT_SPEEDUP)
+
+    async def _continue_from_ssd(self, home: WorkerHandle, documents: dict[str, Turn]) -> None:
+        volume_id = (await describe(home.target)).endpoint.volume_id
+        # Keep only the last tokens, to leave out any beginning-of-sequence token.
+        suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-7:]
+        for label, cold in documents.items():
+            await self._admin.wait_until_durable(cold.answer.processed, volume_id)
+            _evict_from_os_cache(home.chunk_dir)
+            answer = await self._api.complete(cold.answer.all_tokens + suffix, _REPLY_TOKENS)
+            turn = self._report.add_turn(f"document {label}, after restart", answer, cold)
+            self._report.check_reuse(turn, "ssd")
+            self._check_speedup(turn, cold, _MIN_SSD_SPEEDUP)
+        _evict_from_os_cache(home.chunk_dir)
+        # The third turn ran on the other worker, so any page that it completed is not on this worker's SSD.
+        second, third = (len(turn.answer.processed) // self._report.page_size for turn in self._chat_turns[1:])
+        tiers = ("ssd", "object") if third > second else ("ssd",)
+        turn = await self._chat("chat, after restart", "What did Mary say about it?")
+        self._report.check_reuse(turn, *tiers)
+
+    async def _check_exactness(self) -> None:
+        self._narrate("[6/6] comparing every generated token with transformers")
+        differing = 0
+        async with reference_model(self._cluster.model_folders[self._api.model], available_cores()) as reference:
+            for turn in self._report.turns:
+                comparison = await reference.compare(turn.answer.generation)
+                turn.exact = comparison.exact
+                differing += comparison.differing_tokens
+                self._report.check(f"{turn.name}: matches transformers", comparison.exact, comparison.errors)
+        limit = int(_MAX_TIE_FRACTION * sum(len(turn.served.token_ids) for turn in self._report.turns))
+        self._report.check(f"at most {limit} tokens differ by a floating-point tie", differing <= limit, differing)
+
+    async def _chat(self, name: str, question: str) -> Turn:
+        """Send the chat's next turn, and wait until its KV cache is in the object store."""
+        self._messages.append({"role": "user", "content": question})
+        answer = await self._api.chat(self._messages, _REPLY_TOKENS)
+        self._messages.append({"role": "assistant", "content": answer.text})
+        turn = self._report.add_turn(name, answer, self._chat_turns[-1] if self._chat_turns else None)
+        self._chat_turns.append(turn)
+        await self._admin.wait_until_durable(answer.processed)
+        return turn
+
+    @asynccontextmanager
+    async def _drained(self, worker: WorkerHandle) -> AsyncIterator[None]:
+        """Take a worker out of service, so that the router has to choose the other one."""
+        epoch = (await describe(worker.target)).endpoint.epoch
+        result = await drain(worker.target)
+        clean = result.clean and not result.unpublished
+        self._report.check(f"{worker.name} drains without unpublished chunks", clean, result.unpublished)
+        await self._admin.wait_until_worker_gone(worker.name)
+        yield
+        # A drain cannot be undone, so the supervisor has to start a new process.
+        worker.child.kill()
+        await self._admin.wait_for_worker(worker.name, newer_than=epoch)
+
+    def _check_worker(self, turn: Turn, worker: WorkerHandle) -> None:
+        self._report.check(f"{turn.name}: runs on {worker.name}", turn.served.worker == worker.name, turn.served.worker)
+
+    def _check_speedup(self, turn: Turn, cold: Turn, minimum: int) -> None:
+        # Up to a page is computed again, which limits the speedup if pages are large.
+        minimum = min(minimum, cold.served.prompt_tokens // (2 * self._report.page_size))
+        speedup = cold.answer.ttft_ms / turn.answer.ttft_ms
+        expectation = f"{turn.name}: the first token comes at least {minimum} times sooner than cold"
+        self._report.check(expectation, speedup >= minimum, round(speedup, 1))
+
+
+async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report, prompt: list[int]) -> Turn:
+    """Stream a completion, kill its worker partway, and check that another worker finishes it."""
+
+    async def kill_worker(deltas: int) -> None:
+        if deltas == _KILL_AFTER_DELTAS:
+            (await admin.busiest_worker()).child.kill()
+
+    turn = report.add_turn("kill -9 in mid-stream", await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker))
+    workers, generated = turn.served.workers, len(turn.served.token_ids)
+    report.check(f"{turn.name}: two workers serve the stream", len(set(workers)) == 2, workers)
+    report.check(f"{turn.name}: all {_STREAM_TOKENS} tokens arrive", generated == _STREAM_TOKENS, generated)
+    return turn
+
+
+def demo_text() -> str:
+    """Return the short story from which the prompts are made."""
+    return files("segue_cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
+
+
+def _evict_from_os_cache(folder: Path) -> None:
+    """Drop a folder's files from the kernel's page cache, so that the next restore really reads the disk."""
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            # The running server may remove its temporary files at any moment.
+            with suppress(FileNotFoundError), Path(parent, name).open("rb") as file:
+                os.fsync(file.fileno())
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

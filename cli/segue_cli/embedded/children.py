@@ -1,0 +1,340 @@
+"""Supervise child processes: forward their output, probe their readiness, restart them, and never orphan them.
+
+Each child leads its own session and process group. A terminal's Ctrl-C therefore reaches only the supervisor, which
+stops the children in order, and a signal sent to a child also reaches its descendants.
+
+If the parent is killed with SIGKILL, Linux kills the children through PR_SET_PDEATHSIG. That signal is tied to the
+*thread* that forked, so a supervisor must run in a thread that outlives its children.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import enum
+import os
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from segue.backoff import Backoff
+
+Sink = Callable[[str, str], None]
+"""Receives a child's name and one line of its output, without the newline."""
+Probe = Callable[[], Awaitable[bool]]
+"""Returns True once the child is ready. False or any exception means that it is not ready yet."""
+
+_PR_SET_PDEATHSIG = 1
+# Loaded up front, because dlopen between fork and exec could deadlock on a lock held by another thread.
+_LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None
+_TAIL_LINES = 40
+_MAX_LINE_BYTES = 16_384
+_REAP_TIMEOUT_S = 30.0
+_BACKOFF_RESET_S = 30.0
+
+
+@dataclass(frozen=True)
+class ChildSpec:
+    """How to run one child process.
+
+    Attributes:
+        name: Label in logs and error messages.
+        argv: The command.
+        env: Variables to add to the parent's environment.
+        drop_env_prefixes: Inherited variables with these prefixes are removed.
+        cwd: The working directory.
+        probe: The readiness check. Without one, the child is ready as soon as it is spawned.
+        ready_timeout_s: Time allowed to become ready.
+        probe_interval_s: Pause between probes.
+        stop_timeout_s: Time between SIGTERM and SIGKILL.
+        restart: Whether to restart the process when it exits unexpectedly.
+        restart_delay_s: Delay before the first restart. It doubles with each crash, and resets after a stable run.
+        max_restart_delay_s: Upper limit of that delay.
+    """
+
+    name: str
+    argv: tuple[str, ...]
+    env: Mapping[str, str] = field(default_factory=dict)
+    drop_env_prefixes: tuple[str, ...] = ()
+    cwd: Path | None = None
+    probe: Probe | None = None
+    ready_timeout_s: float = 60.0
+    probe_interval_s: float = 0.05
+    stop_timeout_s: float = 10.0
+    restart: bool = True
+    restart_delay_s: float = 0.5
+    max_restart_delay_s: float = 10.0
+
+
+class State(enum.Enum):
+    """The lifecycle of a child. Only ENDED is final."""
+
+    STARTING = "starting"
+    READY = "ready"
+    WAITING = "waiting to restart"
+    ENDED = "ended"
+
+
+class ChildFailedError(RuntimeError):
+    """A child exited or did not become ready in time. `tail` holds its last output lines."""
+
+    def __init__(self, name: str, reason: str, tail: list[str]) -> None:
+        self.name, self.reason, self.tail = name, reason, tail
+        output = "".join(f"\n  {name} | {line}" for line in tail) or " (it printed nothing)"
+        super().__init__(f"{name} {reason}; its last output:{output}")
+
+
+class Child:
+    """One supervised program, across all its restarts. A `Supervisor` creates it.
+
+    Attributes:
+        pid: Id of the current process, or None while there is none.
+        restarts: Number of restarts so far.
+        exit_code: Exit code of the previous process. A negative value is the signal that killed it.
+        tail: The most recent output lines.
+    """
+
+    def __init__(self, spec: ChildSpec, sink: Sink) -> None:
+        self.spec = spec
+        self.state = State.STARTING
+        self.pid: int | None = None
+        self.restarts = 0
+        self.exit_code: int | None = None
+        self.tail: deque[str] = deque(maxlen=_TAIL_LINES)
+        self._sink = sink
+        self._state_changed = asyncio.Condition()
+        self._stop_requested = asyncio.Event()
+
+    async def wait_started(self) -> None:
+        """Wait for the first process to become ready. Any exit is an error, since a restart would fail as well.
+
+        Raises:
+            ChildFailedError: If the process exits or is not ready in time.
+        """
+        await self._wait_until(lambda: self.state is not State.STARTING, "ready", self.spec.ready_timeout_s)
+        self._require_ready()
+
+    async def wait_ready(self, timeout_s: float | None = None) -> None:
+        """Wait until the child is ready, across restarts.
+
+        Raises:
+            ChildFailedError: If the child has ended for good or is not ready in time.
+        """
+        timeout_s = timeout_s or self.spec.ready_timeout_s
+        await self._wait_until(lambda: self.state in (State.READY, State.ENDED), "ready", timeout_s)
+        self._require_ready()
+
+    async def wait_restarted(self, restarts: int, timeout_s: float = 120.0) -> None:
+        """Wait until the child has restarted at least `restarts` times in total and is ready again."""
+        await self._wait_until(lambda: self.restarts >= restarts and self.state is State.READY, "restarted", timeout_s)
+
+    async def wait_crashed(self, timeout_s: float = 120.0) -> None:
+        """Wait until the current process has exited."""
+        await self._wait_until(lambda: self.state in (State.WAITING, State.ENDED), "down", timeout_s)
+
+    async def wait_ended(self, timeout_s: float) -> None:
+        """Wait until the process has exited and will not be restarted."""
+        await self._wait_until(lambda: self.state is State.ENDED, "stopped", timeout_s)
+
+    def kill(self, signum: int = signal.SIGKILL) -> None:
+        """Send a signal to the child's process group. A resulting exit is treated as a crash."""
+        if self.pid is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.pid, signum)
+
+    async def stop(self) -> None:
+        """Send SIGTERM, then SIGKILL after `stop_timeout_s`, and wait for the exit."""
+        self._stop_requested.set()
+        self.kill(signal.SIGTERM)
+        try:
+            await self.wait_ended(self.spec.stop_timeout_s)
+        except ChildFailedError:
+            self._emit(f"supervisor: still running {self.spec.stop_timeout_s:g} s after SIGTERM; killing it")
+            self.kill()
+            await self.wait_ended(_REAP_TIMEOUT_S)
+
+    async def run(self) -> None:
+        """Run and restart the program until it is stopped. Cancelling this kills the process."""
+        backoff = Backoff(self.spec.restart_delay_s, self.spec.max_restart_delay_s, jitter=0)
+        crashes = 0
+        try:
+            while not self._stop_requested.is_set():
+                start = time.monotonic()
+                await self._run_process()
+                if self._stop_requested.is_set() or not self.spec.restart:
+                    return
+                if time.monotonic() - start >= _BACKOFF_RESET_S:
+                    crashes = 0
+                crashes += 1
+                delay_s = backoff.delay_s(crashes)
+                self._emit(f"supervisor: {_describe_exit(self.exit_code)}; starting it again in {delay_s:g} s")
+                await self._set_state(State.WAITING)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._stop_requested.wait(), delay_s)
+                self.restarts += 1
+        finally:
+            self.pid = None
+            await self._set_state(State.ENDED)
+
+    async def _run_process(self) -> None:
+        await self._set_state(State.STARTING)
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(self.spec.drop_env_prefixes)
+        }
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *self.spec.argv,
+                env=inherited | dict(self.spec.env),
+                cwd=self.spec.cwd,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+                start_new_session=True,
+                preexec_fn=partial(_die_with_parent, os.getpid()),
+            )
+        except OSError as error:
+            self.exit_code = 127
+            self._emit(f"supervisor: cannot be started: {error}")
+            return
+        self.pid = process.pid
+        if self._stop_requested.is_set():  # `stop` was called before there was a process to signal.
+            self.kill(signal.SIGTERM)
+        assert process.stdout is not None
+        async with asyncio.TaskGroup() as tasks:
+            forwarding = tasks.create_task(self._forward_output(process.stdout))
+            probing = tasks.create_task(self._probe_until_ready())
+            try:
+                await process.wait()
+            finally:
+                # After a normal exit this kills any descendants, which could otherwise keep the pipe open.
+                self.kill()
+                self.exit_code = await process.wait()
+            probing.cancel()
+            await asyncio.wait({forwarding}, timeout=1.0)
+            forwarding.cancel()
+        self.pid = None
+
+    async def _probe_until_ready(self) -> None:
+        while self.spec.probe is not None:
+            with suppress(Exception):
+                if await self.spec.probe():
+                    break
+            await asyncio.sleep(self.spec.probe_interval_s)
+        await self._set_state(State.READY)
+
+    async def _forward_output(self, stream: asyncio.StreamReader) -> None:
+        unfinished = b""
+        while block := await stream.read(65_536):
+            *lines, unfinished = (unfinished + block).split(b"\n")
+            for line in lines:
+                self._emit(line.decode(errors="replace").rstrip("\r"))
+            if len(unfinished) > _MAX_LINE_BYTES:
+                self._emit(unfinished.decode(errors="replace"))
+                unfinished = b""
+        if unfinished:
+            self._emit(unfinished.decode(errors="replace"))
+
+    def _emit(self, line: str) -> None:
+        self.tail.append(line)
+        self._sink(self.spec.name, line)
+
+    async def _set_state(self, state: State) -> None:
+        self.state = state
+        async with self._state_changed:
+            self._state_changed.notify_all()
+
+    async def _wait_until(self, condition: Callable[[], bool], expected: str, timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s), self._state_changed:
+                await self._state_changed.wait_for(condition)
+        except TimeoutError:
+            reason = f"was not {expected} within {timeout_s:g} s"
+            raise ChildFailedError(self.spec.name, reason, list(self.tail)) from None
+
+    def _require_ready(self) -> None:
+        if self.state is not State.READY:
+            raise ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
+
+
+class Supervisor:
+    """Own a set of children. Leaving the async context stops them all; cancelling that step kills them at once."""
+
+    def __init__(self, sink: Sink | None = None) -> None:
+        self._sink: Sink = sink or (lambda _name, _line: None)
+        self._tasks: dict[Child, asyncio.Task[None]] = {}
+
+    @property
+    def children(self) -> tuple[Child, ...]:
+        return tuple(self._tasks)
+
+    async def start(self, spec: ChildSpec) -> Child:
+        """Start a child and wait until it is ready.
+
+        Raises:
+            ChildFailedError: If it exits or times out. The child is then stopped and forgotten.
+        """
+        child = self.spawn(spec)
+        try:
+            await child.wait_started()
+        except BaseException:
+            await self.stop(child)
+            raise
+        return child
+
+    def spawn(self, spec: ChildSpec) -> Child:
+        """Start a child without waiting, so that several can start in parallel."""
+        child = Child(spec, self._sink)
+        self._tasks[child] = asyncio.create_task(child.run(), name=f"child {spec.name}")
+        return child
+
+    async def stop(self, child: Child) -> None:
+        """Stop a child gracefully and forget it."""
+        task = self._tasks.pop(child)
+        try:
+            await child.stop()
+        finally:
+            task.cancel()
+            await asyncio.wait({task}, timeout=_REAP_TIMEOUT_S)
+
+    async def stop_all(self) -> None:
+        """Stop the children in reverse start order, so that each can still use its dependencies while it drains."""
+        for child in reversed(self.children):
+            await self.stop(child)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        try:
+            await self.stop_all()
+        finally:
+            if self._tasks:  # The graceful stop was interrupted.
+                for task in self._tasks.values():
+                    task.cancel()
+                await asyncio.wait(self._tasks.values(), timeout=_REAP_TIMEOUT_S)
+
+
+def _die_with_parent(parent_pid: int) -> None:
+    """Ask the kernel for SIGKILL when the parent dies. This runs in the child, between fork and exec."""
+    if _LIBC is None:
+        return
+    _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent_pid:  # The parent died before prctl, so no signal will come.
+        os._exit(1)
+
+
+def _describe_exit(code: int | None) -> str:
+    if code is None:
+        return "never ran"
+    if code < 0:
+        with suppress(ValueError):
+            return f"was killed by {signal.Signals(-code).name}"
+        return f"was killed by signal {-code}"
+    return f"exited with code {code}"

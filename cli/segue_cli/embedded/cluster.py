@@ -1,0 +1,329 @@
+"""Start etcd, MinIO, the catalog, routers, workers and the ingress on one machine, each as its own process.
+
+These are the same programs as in a Kubernetes deployment, listening on loopback. Ports are chosen once per run, so a
+process that is restarted comes back at its previous address. `run_cluster` is the entry point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import urllib.request
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+import grpc.aio
+from prometheus_client.parser import text_string_to_metric_families
+
+from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.transport import Transport
+from segue_cli.embedded.binaries import BinaryNotFoundError, ensure
+from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
+from segue_cli.embedded.etcd import ETCD, EtcdServer
+from segue_cli.embedded.minio import MINIO, MinioServer
+from segue_cli.embedded.models import (
+    DEFAULT_MODEL,
+    ModelUnavailableError,
+    Progress,
+    default_cache,
+    prepare,
+    served_name,
+)
+from segue_cli.embedded.polling import WaitTimeoutError, poll
+from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
+from segue_cli.embedded.services import ServiceAddress, service_spec
+from segue_cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
+
+EngineName = Literal["native", "vllm", "echo"]
+
+START_ERRORS = (
+    BinaryNotFoundError,
+    ChildFailedError,
+    ModelUnavailableError,
+    NoFreePortError,
+    PortTakenError,
+    StateFolderError,
+    WaitTimeoutError,
+)
+"""The expected reasons why a cluster fails to start. Their messages can be shown without a traceback."""
+
+_GPU_SHARE = 0.8
+"""Fraction of the GPU's memory that the workers split equally. The rest is left for the desktop."""
+_CALL_TIMEOUT_S = 30.0
+# Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
+_CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
+
+
+@dataclass(frozen=True)
+class ClusterSpec:
+    """The configuration of a local cluster.
+
+    Attributes:
+        state: Folder for all data that outlives the run.
+        models: Hugging Face ids, model folders, GGUF files, or `tiny`.
+        workers: Number of workers per model.
+        routers: Number of routers.
+        device: `auto`, `cpu`, `cuda` or `cuda:N`.
+        threads: Compute threads per worker. None divides the available cores equally.
+        port: Port of the HTTP API. 0 chooses a free one.
+        engine: The workers' engine. The echo engine needs no weights and ignores `models`.
+        model_cache: Folder for converted models.
+        otlp_endpoint: URL of a trace collector.
+        chat_templates: NAME=FILE overrides for the ingress.
+        worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
+        router_settings: Further router settings by name.
+        ingress_settings: Further ingress settings by name.
+        restart: Whether crashed processes are restarted.
+        tls_dir: Enables mutual TLS. It holds a folder for each role, as `segue_cli.certificates.Issued` writes them.
+    """
+
+    state: Path
+    models: tuple[str, ...] = (DEFAULT_MODEL,)
+    workers: int = 2
+    routers: int = 1
+    device: str = "auto"
+    threads: int | None = None
+    port: int = 0
+    engine: EngineName = "native"
+    model_cache: Path = field(default_factory=default_cache)
+    otlp_endpoint: str | None = None
+    chat_templates: tuple[str, ...] = ()
+    worker_settings: Mapping[str, str] = field(default_factory=dict)
+    router_settings: Mapping[str, str] = field(default_factory=dict)
+    ingress_settings: Mapping[str, str] = field(default_factory=dict)
+    restart: bool = True
+    tls_dir: Path | None = None
+
+
+@dataclass(frozen=True)
+class WorkerHandle:
+    """A worker's process, with its served model, gRPC address (`target`) and SSD tier (`chunk_dir`)."""
+
+    name: str
+    model: str
+    target: str
+    metrics_url: str
+    chunk_dir: Path
+    child: Child
+
+
+class Cluster:
+    """The processes and addresses of a running cluster. A `target` is a gRPC address of the form HOST:PORT.
+
+    Attributes:
+        model_folders: The folder of each model, by served name.
+        tenant_secret: The secret from which tenant salts are derived, in hex.
+    """
+
+    etcd_server: EtcdServer
+    s3_server: MinioServer
+    etcd: Child
+    s3: Child
+    catalog: Child
+    ingress: Child
+
+    def __init__(self, spec: ClusterSpec, supervisor: Supervisor, progress: Progress) -> None:
+        self.spec = spec
+        self.routers: list[Child] = []
+        self.workers: dict[str, WorkerHandle] = {}
+        self.model_folders: dict[str, Path] = {}
+        self.tenant_secret = load_tenant_secret(spec.state)
+        self._supervisor = supervisor
+        self._progress = progress
+        self._catalog_address = ServiceAddress.allocate()
+        self._ingress_address = ServiceAddress.allocate(spec.port)
+        self._router_addresses = [ServiceAddress.allocate() for _ in range(spec.routers)]
+
+    @property
+    def base_url(self) -> str:
+        """The URL of the OpenAI-compatible API, ending in `/v1`."""
+        return f"http://{self._ingress_address.target}/v1"
+
+    @property
+    def catalog_target(self) -> str:
+        return self._catalog_address.target
+
+    @property
+    def router_target(self) -> str:
+        """The address of the first router."""
+        return self.router_targets[0]
+
+    @property
+    def router_targets(self) -> list[str]:
+        return [address.target for address in self._router_addresses]
+
+    @property
+    def router_metrics_urls(self) -> list[str]:
+        return [address.metrics_url for address in self._router_addresses]
+
+    @property
+    def metrics_urls(self) -> dict[str, str]:
+        """The `/metrics` URLs of the catalog, the first router and the ingress."""
+        return {
+            "catalog": self._catalog_address.metrics_url,
+            "router": self.router_metrics_urls[0],
+            "ingress": self._ingress_address.metrics_url,
+        }
+
+    def open_channel(self, target: str, server: Role) -> grpc.aio.Channel:
+        """Open a channel to one of the services, as an operator. The caller must close it."""
+        if self.spec.tls_dir is None:
+            return grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS)
+        folder = self.spec.tls_dir / Role.OPERATOR
+        transport = Transport(cert_file=folder / "tls.crt", key_file=folder / "tls.key", ca_file=folder / "ca.crt")
+        return open_channel(target, transport, server)
+
+    async def start(self) -> None:
+        """Start all processes in dependency order, and wait until requests can reach every worker."""
+        await self._start_stores_and_fetch_models()
+
+        self._progress("starting the catalog and the router", 0.4)
+        settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
+        self.catalog = self._spawn("catalog", self._catalog_address, settings)
+        await self.catalog.wait_started()
+        for index, address in enumerate(self._router_addresses):
+            settings = {"catalog": self.catalog_target, **self.spec.router_settings}
+            self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
+
+        self._progress("starting the ingress, loading the workers", 0.5)
+        for model in self.model_folders:
+            for _ in range(self.spec.workers):
+                name = f"worker-{len(self.workers)}"
+                self._spawn_worker(name, model)
+                if self.spec.engine == "vllm" and self.spec.device != "cpu":
+                    # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
+                    self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
+                    await self.workers[name].child.wait_started()
+        self._spawn_ingress()
+        for count, worker in enumerate(self.workers.values(), 1):
+            await worker.child.wait_started()
+            self._progress(f"{worker.name} is ready", 0.5 + 0.4 * count / len(self.workers))
+
+        self._progress("waiting for the API", 0.95)
+        for child in (*self.routers, self.ingress):
+            await child.wait_started()
+        await self._wait_for_discovery()
+        self._progress("ready", 1.0)
+
+    async def _start_stores_and_fetch_models(self) -> None:
+        spec = self.spec
+        for program in (ETCD, MINIO):
+            await ensure(program, self._progress)
+        self._progress("starting etcd and the object store", 0.0)
+        self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
+        self.s3_server = MinioServer.in_dir(spec.state / "s3")
+        # The ingress needs a tokenizer even for echo workers, and borrows the tiny model's.
+        models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(model): model for model in spec.models}
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
+                s3 = tasks.create_task(self._supervisor.start(self.s3_server.spec(restart=spec.restart)))
+                folders = {
+                    name: tasks.create_task(prepare(model, spec.model_cache, self._progress, spec.engine))
+                    for name, model in models.items()
+                }
+        except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
+            raise group.exceptions[0] from None
+        self.etcd, self.s3 = etcd.result(), s3.result()
+        self.model_folders = {name: task.result() for name, task in folders.items()}
+
+    def _spawn_worker(self, name: str, model: str) -> None:
+        spec, address = self.spec, ServiceAddress.allocate()
+        chunk_dir = spec.state / "workers" / name
+        settings = {
+            "worker_id": name,
+            "engine": spec.engine,
+            "served_model_name": model,
+            "catalog": self.catalog_target,
+            "chunk_dir": str(chunk_dir),
+            **self.s3_server.service_settings,
+        }
+        if spec.engine != "echo":
+            num_workers = spec.workers * len(self.model_folders)
+            gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
+            settings |= {
+                "model": str(self.model_folders[model]),
+                "device": spec.device,
+                "threads": str(spec.threads or max(1, available_cores() // num_workers)),
+                "gpu_memory_utilization": gpu_share,
+            }
+        child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name)
+        self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
+
+    def _spawn_ingress(self) -> None:
+        settings = {
+            "routers": ",".join(self.router_targets),
+            "catalog": self.catalog_target,
+            "models": ",".join(f"{name}={folder}" for name, folder in self.model_folders.items()),
+            "tenant_secret": self.tenant_secret,
+            "chat_template": ",".join(self.spec.chat_templates),
+            **self.spec.ingress_settings,
+        }
+        self.ingress = self._spawn("ingress", self._ingress_address, settings)
+
+    def _spawn(self, service: str, address: ServiceAddress, settings: Mapping[str, str], name: str = "") -> Child:
+        if self.spec.otlp_endpoint:
+            settings = {"otlp_endpoint": self.spec.otlp_endpoint, **settings}
+        if self.spec.tls_dir:
+            files = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
+            settings = {**{key: str(self.spec.tls_dir / service / file) for key, file in files.items()}, **settings}
+        return self._supervisor.spawn(service_spec(service, address, settings, name=name, restart=self.spec.restart))
+
+    async def _wait_for_discovery(self) -> None:
+        """Wait for all workers and models to be known. Services already report ready with the first of each."""
+        for target in self.router_targets:
+            async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
+                if await _connected_workers(self, target) >= set(self.workers):
+                    break
+        async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
+            if await asyncio.to_thread(_count_served_models, self.metrics_urls["ingress"]) >= len(self.model_folders):
+                break
+
+
+@asynccontextmanager
+async def run_cluster(
+    spec: ClusterSpec, sink: Sink | None = None, progress: Progress | None = None
+) -> AsyncIterator[Cluster]:
+    """Yield a ready cluster, and stop all its processes when the context ends.
+
+    Args:
+        spec: The cluster to run.
+        sink: Receives the output of every process.
+        progress: Receives the steps of the start.
+
+    Raises:
+        RuntimeError: One of `START_ERRORS`, if the cluster cannot start.
+    """
+    with lock_state(spec.state):
+        if spec.port and not port_is_free(spec.port):
+            raise PortTakenError(spec.port)
+        async with Supervisor(sink) as supervisor:
+            cluster = Cluster(spec, supervisor, progress or (lambda _step, _fraction: None))
+            await cluster.start()
+            yield cluster
+
+
+def available_cores() -> int:
+    """Return the number of cores that this process may use, which `taskset` or a container can restrict."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+async def _connected_workers(cluster: Cluster, router_target: str) -> set[str]:
+    async with cluster.open_channel(router_target, Role.ROUTER) as channel:
+        router = router_pb2_grpc.RouterStub(channel)
+        response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
+    return {status.endpoint.worker for status in response.workers if status.listed and status.heartbeat.sequence}
+
+
+def _count_served_models(ingress_metrics_url: str) -> int:
+    """Read the number from the metrics, because `/v1/models` may require an API key."""
+    with urllib.request.urlopen(ingress_metrics_url, timeout=_CALL_TIMEOUT_S) as response:  # noqa: S310
+        families = {family.name: family for family in text_string_to_metric_families(response.read().decode())}
+    return int(families["segue_ingress_models_served"].samples[0].value)

@@ -1,0 +1,83 @@
+"""Download or convert the local cluster's models once, before its workers start."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from segue_cli.embedded.state import user_cache
+
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+"""The hub id that `segue up` serves unless another model is given."""
+
+DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+"""A smaller model of the same family, for the demo and for tests that need real weights."""
+
+Progress = Callable[[str, float], None]
+"""Receives a description of the current step and the completed fraction, from 0 to 1."""
+
+# A conversion takes a minute or two on two cores; a hub download may take far longer.
+_PREPARE_TIMEOUT_S = 3_600.0
+
+
+class ModelUnavailableError(RuntimeError):
+    """A model cannot be downloaded, converted or served. The message includes the remedy."""
+
+
+def default_cache() -> Path:
+    """Return the folder of converted models, `$XDG_CACHE_HOME/segue/models`, which all local clusters share."""
+    return user_cache() / "models"
+
+
+def served_name(model: str) -> str:
+    """Return a model's name in the API: a hub id without its revision, or a path's name without `.gguf`."""
+    if "/" in model or model.endswith(".gguf"):
+        path = Path(model).expanduser()
+        if path.exists() or model.startswith((".", "~", "/")):
+            return path.resolve().name.removesuffix(".gguf")
+    return model.partition("@")[0]
+
+
+async def prepare(model: str, cache: Path, progress: Progress, engine: str = "native") -> Path:
+    """Return a Hugging Face model folder for `model`, downloading or converting it if necessary.
+
+    The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
+    out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.
+
+    Raises:
+        ModelUnavailableError: If the child process fails or times out.
+    """
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *("-m", "segue_worker.prepare", "--model", model, "--cache-dir", str(cache), "--engine", engine),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    assert process.stdout is not None and process.stderr is not None
+    folder, error = None, ""
+    try:
+        async with asyncio.timeout(_PREPARE_TIMEOUT_S):
+            stderr = asyncio.ensure_future(process.stderr.read())
+            async for line in process.stdout:
+                event = json.loads(line)
+                if "stage" in event:
+                    progress(str(event["stage"]), float(event["fraction"]))
+                folder, error = event.get("folder", folder), event.get("error", error)
+            await process.wait()
+            error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
+    except TimeoutError:
+        error = (
+            f"model {model!r} was not ready after {_PREPARE_TIMEOUT_S:.0f} s. "
+            "Download it with `hf download`, or pass a local model folder"
+        )
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if folder is None:
+        raise ModelUnavailableError(error or f"preparing model {model!r} failed with exit code {process.returncode}")
+    return Path(folder)

@@ -1,0 +1,80 @@
+"""Describe how to run one of Segue's four services as a child process on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import urllib.request
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.ports import free_ports
+
+_PROBE_TIMEOUT_S = 5.0
+# A large model takes minutes to load, and routers and the ingress are not ready before the workers are.
+_READY_TIMEOUT_S = 1_800.0
+# A stopping worker first publishes the KV cache of which it has the only copy.
+_STOP_TIMEOUT_S = 40.0
+
+
+@dataclass(frozen=True)
+class ServiceAddress:
+    """The two HOST:PORT addresses of a service.
+
+    Attributes:
+        target: Serves gRPC, or the HTTP API in the case of the ingress.
+        metrics: Serves `/metrics`, `/healthz` and `/readyz`.
+    """
+
+    target: str
+    metrics: str
+
+    @classmethod
+    def allocate(cls, port: int = 0) -> ServiceAddress:
+        """Choose free loopback ports. A non-zero `port` is used for `target`."""
+        free_port, metrics_port = free_ports(2)
+        return cls(f"127.0.0.1:{port or free_port}", f"127.0.0.1:{metrics_port}")
+
+    @property
+    def metrics_url(self) -> str:
+        return f"http://{self.metrics}/metrics"
+
+
+def service_spec(
+    service: str, address: ServiceAddress, settings: Mapping[str, str], *, name: str = "", restart: bool = True
+) -> ChildSpec:
+    """Return the child process for a service.
+
+    Args:
+        service: `catalog`, `router`, `worker` or `ingress`.
+        address: Where the service listens.
+        settings: Values by setting name. They override the user's `SEGUE_*` variables, which are inherited.
+        name: Label in logs. It defaults to `service`.
+        restart: Whether to restart the service after a crash.
+    """
+    settings = {"listen": address.target, "metrics_listen": address.metrics, **settings}
+    env = {f"SEGUE_{service}_{key}".upper(): value for key, value in settings.items()}
+    # The user's shell may name an operator certificate for another cluster. An empty variable counts as unset.
+    env |= {f"SEGUE_TLS_{kind}_FILE": "" for kind in ("CERT", "KEY", "CA")}
+    # Without these limits, every numerical library in every process starts one thread per core.
+    env |= {
+        "OMP_NUM_THREADS": settings.get("threads", "1"),
+        "OPENBLAS_NUM_THREADS": "1",
+        "TOKENIZERS_PARALLELISM": "false",
+    }
+
+    def is_ready() -> bool:
+        with urllib.request.urlopen(f"http://{address.metrics}/readyz", timeout=_PROBE_TIMEOUT_S) as response:
+            return bool(response.status == 200)
+
+    return ChildSpec(
+        name=name or service,
+        argv=(sys.executable, "-m", f"segue_{service}"),
+        env=env,
+        probe=lambda: asyncio.to_thread(is_ready),
+        probe_interval_s=0.1,
+        ready_timeout_s=_READY_TIMEOUT_S,
+        stop_timeout_s=_STOP_TIMEOUT_S,
+        restart=restart,
+    )

@@ -1,0 +1,155 @@
+"""The `segue keys` commands. They work on the keys file alone and need no running cluster."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, astuple, replace
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.table import Column, Table
+
+from segue_cli.connection import Json, fail
+from segue_cli.keys.editor import edit, generate_key
+from segue_cli.output import print_json
+from segue_ingress.tenants.keys_file import (
+    DIGEST_PREFIX,
+    MAX_LIMIT,
+    KeysFileError,
+    Limits,
+    key_digest,
+    parse,
+    read_text,
+)
+
+_DEFAULT_FILE = Path("keys.toml")
+_ID_DIGITS = 12  # A key's id is the start of its digest.
+
+app = typer.Typer(no_args_is_help=True, help="Create and revoke API keys, and set the tenants' rate limits.")
+
+File = Annotated[
+    Path, typer.Option("--file", "-f", metavar="FILE", envvar="SEGUE_INGRESS_KEYS_FILE", help="The keys file.")
+]
+TenantId = Annotated[str, typer.Argument(metavar="TENANT", help="The tenant's id, such as alice.")]
+
+
+@app.command()
+def create(tenant: TenantId, file: File = _DEFAULT_FILE) -> None:
+    """Create a key for a new or existing tenant, and print it. Only its digest is stored."""
+    key = generate_key()
+    with _reporting_errors(file):
+        is_new_file = not file.exists()
+        with edit(file, create=True) as draft:
+            if tenant not in draft.keys.values() and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
+                fail(f"{tenant!r} is not a tenant id: use up to 128 letters, digits and the characters _.@:/+-")
+            draft.keys[key_digest(key)] = tenant
+    print(key)
+    _report(f"Created key {key_digest(key)[:_ID_DIGITS]} for {tenant} in {file}. It cannot be shown again.")
+    if is_new_file:
+        _report(f"To require keys, start the cluster with `segue up --keys {shlex.quote(str(file))}`.")
+
+
+@app.command("list")
+def list_keys(file: File = _DEFAULT_FILE, as_json: Json = False) -> None:
+    """List the tenants with their key ids, oldest first, and their limits."""
+    with _reporting_errors(file):
+        content = parse(file, read_text(file))
+    key_ids: dict[str, list[str]] = {tenant: [] for tenant in sorted({*content.keys.values(), *content.limits})}
+    for digest, tenant in content.keys.items():
+        key_ids[tenant].append(digest[:_ID_DIGITS])
+    if as_json:
+        print_json([{"tenant": name, "keys": ids, **asdict(content.limits_of(name))} for name, ids in key_ids.items()])
+        return
+    numbers = (Column(title, justify="right", no_wrap=True) for title in ("requests/min", "tokens/min", "concurrent"))
+    table = Table(Column("tenant", overflow="fold"), Column("keys", no_wrap=True), *numbers, box=None, pad_edge=False)
+    for tenant, ids in key_ids.items():
+        table.add_row(tenant, "\n".join(ids) or "none", *map(_format_limit, astuple(content.limits_of(tenant))))
+    Console(markup=False, emoji=False).print(table)
+
+
+@app.command()
+def revoke(
+    key: Annotated[
+        str | None, typer.Argument(metavar="KEY", help="An id from `segue keys list`, or the key itself.")
+    ] = None,
+    tenant: Annotated[str | None, typer.Option("--tenant", metavar="TENANT", help="Revoke all of its keys.")] = None,
+    file: File = _DEFAULT_FILE,
+) -> None:
+    """Revoke a key. Running requests finish, and the tenant keeps its limits and its KV cache."""
+    if (key is None) == (tenant is None):
+        fail("give either a key or --tenant TENANT")
+    with _reporting_errors(file), edit(file) as draft:
+        revoked = {
+            digest: owner for digest, owner in draft.keys.items() if owner == tenant or (key and _matches(key, digest))
+        }
+        if not revoked:
+            # The argument may be a real key, so it is not repeated.
+            missing = "no such key" if tenant is None else f"no key of tenant {tenant!r}"
+            fail(f"{file} has {missing}: `segue keys list` shows the tenants and key ids")
+        for digest in revoked:
+            del draft.keys[digest]
+    for digest, owner in revoked.items():
+        _report(f"Revoked key {digest[:_ID_DIGITS]} of {owner}.")
+    if not draft.keys:
+        _report("No keys are left, so the API refuses every client.")
+
+
+@app.command()
+def limit(
+    tenant: TenantId,
+    requests_per_minute: Annotated[str | None, typer.Option(metavar="N|none", help="Generation requests.")] = None,
+    tokens_per_minute: Annotated[str | None, typer.Option(metavar="N|none", help="Prompt and output tokens.")] = None,
+    concurrent_requests: Annotated[str | None, typer.Option(metavar="N|none", help="Running requests.")] = None,
+    file: File = _DEFAULT_FILE,
+) -> None:
+    """Set a tenant's limits per ingress replica. An omitted limit is unchanged, and `none` removes one."""
+    options = {
+        "requests_per_minute": requests_per_minute,
+        "tokens_per_minute": tokens_per_minute,
+        "concurrent_requests": concurrent_requests,
+    }
+    changes = {name: _parse_limit(value) for name, value in options.items() if value is not None}
+    if not changes:
+        fail("give --requests-per-minute, --tokens-per-minute or --concurrent-requests")
+    with _reporting_errors(file), edit(file) as draft:
+        if tenant not in draft.keys.values() and tenant not in draft.limits:
+            fail(f"{file} has no tenant {tenant!r}: add it with `segue keys create`")
+        limits = draft.limits[tenant] = replace(draft.limits.get(tenant, Limits()), **changes)
+    summary = ", ".join(f"{_format_limit(value)} {name.replace('_', ' ')}" for name, value in asdict(limits).items())
+    _report(f"Limits of {tenant}: {summary}.")
+
+
+def _matches(argument: str, digest: str) -> bool:
+    return key_digest(argument) == digest or argument.removeprefix(DIGEST_PREFIX) in (digest, digest[:_ID_DIGITS])
+
+
+def _parse_limit(value: str) -> int | None:
+    if value == "none":
+        return None
+    if not re.fullmatch(r"[0-9]{1,13}", value) or not 1 <= int(value) <= MAX_LIMIT:
+        fail(f"{value!r} is not a limit: give a whole number from 1 to {MAX_LIMIT:,}, or `none`")
+    return int(value)
+
+
+def _format_limit(value: int | None) -> str:
+    return "unlimited" if value is None else f"{value:,}"
+
+
+@contextmanager
+def _reporting_errors(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except KeysFileError as error:
+        remedy = "correct it" if file.exists() else "start one with `segue keys create TENANT`"
+        fail(f"{error}: {remedy}, or pass another --file")
+    except OSError as error:
+        fail(f"keys file {file} cannot be written ({error.strerror}): check its folder, or pass another --file")
+
+
+def _report(message: str) -> None:
+    typer.echo(message, err=True)

@@ -1,0 +1,145 @@
+"""Compare generated tokens with transformers' own forward pass. This script imports none of Segue's code.
+
+    python cli/segue_cli/reference.py MODEL_FOLDER < generations.jsonl > results.jsonl
+
+The method is teacher forcing: one float32 forward pass over the prompt and the output gives the logits at every
+output position, and an independent sampler then chooses each token again. This script only measures differences;
+`cli/segue_cli/exactness.py` runs it and decides which differences are floating-point ties.
+
+Fields of an input line:
+    id: A label, copied to the result.
+    tokens, generated: Token ids of the prompt and of the output.
+    sampling: Optional sampling parameters. `token_ranges` is a grammar that cycles through `[first id, last id]`.
+    choice: Optional index of the output among the choices of one request.
+    logprobs: Optional. For each output token, `[logprob, [[top id, top logprob], ...]]`.
+
+Fields of a result line:
+    tokens, argmax: The number of output tokens, and how many of them have the largest raw logit.
+    mismatches: `{index, token, expected, distance}` wherever the reference chooses another token. The distance is a
+        logit difference for greedy decoding. For sampling, it is how far the random number missed the token's
+        interval of the cumulative distribution.
+    max_gap: The largest such distance for greedy decoding, and 0 for sampling.
+    logprob_gap: The largest error of a reported log-probability.
+"""
+
+import json
+import math
+import sys
+
+import numpy as np
+import torch
+from transformers import AutoModelForCausalLM
+
+# Multipliers and key increments of Philox4x32-10 (Salmon et al., "Parallel random numbers", 2011).
+M0, M1 = 0xD2511F53, 0xCD9E8D57
+W0, W1 = 0x9E3779B9, 0xBB67AE85
+MASK = 0xFFFFFFFF
+
+
+def philox_uniform(seed: int, position: int, choice: int) -> float:
+    """Return the random number in [0, 1) for a position, made of 53 bits of Philox's first two output words."""
+    counter = [position & MASK, position >> 32, choice & MASK, choice >> 32]
+    key = [seed & MASK, (seed >> 32) & MASK]
+    for _ in range(10):
+        high0, low0 = divmod(M0 * counter[0], 1 << 32)
+        high1, low1 = divmod(M1 * counter[2], 1 << 32)
+        counter = [high1 ^ counter[1] ^ key[0], low1, high0 ^ counter[3] ^ key[1], low0]
+        key = [(key[0] + W0) & MASK, (key[1] + W1) & MASK]
+    return (((counter[0] << 32) | counter[1]) >> 11) * 2.0**-53
+
+
+def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output: list[int]) -> np.ndarray:
+    """Apply the penalties, the logit bias and the mask to logits of shape [vocab]. The result is float64."""
+    logits = logits.astype(np.float64)
+    repetition = sampling.get("repetition_penalty") or 1.0
+    if repetition != 1.0:
+        seen = np.unique(np.array(prompt + output))
+        logits[seen] = np.where(logits[seen] > 0, logits[seen] / repetition, logits[seen] * repetition)
+    if output and (sampling.get("presence_penalty") or sampling.get("frequency_penalty")):
+        ids, counts = np.unique(np.array(output), return_counts=True)
+        logits[ids] -= sampling.get("presence_penalty", 0.0) + sampling.get("frequency_penalty", 0.0) * counts
+    for token, bias in sampling.get("logit_bias", {}).items():
+        logits[int(token)] += bias
+    if ranges := sampling.get("token_ranges"):
+        first, last = ranges[len(output) % len(ranges)]
+        logits[:first] = logits[last + 1 :] = -np.inf
+    return logits
+
+
+def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
+    """Apply temperature, top-k, top-p and min-p, in that order, and return probabilities of shape [vocab]."""
+    logits = logits / sampling["temperature"]
+    probs = np.exp(logits - logits.max())
+    probs /= probs.sum()
+    keep = np.ones(len(probs), dtype=bool)
+    top_k, top_p = sampling.get("top_k") or 0, sampling.get("top_p") or 1.0
+    if top_k or top_p < 1.0:
+        # Sort by descending probability, and break ties by ascending id.
+        order = np.lexsort((np.arange(len(probs)), -probs))
+        if top_k:
+            keep[order[top_k:]] = False
+        if top_p < 1.0:
+            kept = np.where(keep, probs, 0.0)
+            kept /= kept.sum()
+            mass_before = np.cumsum(kept[order]) - kept[order]
+            keep[order[mass_before >= top_p]] = False
+    if sampling.get("min_p"):
+        keep &= probs >= sampling["min_p"] * probs.max()
+    probs = np.where(keep, probs, 0.0)
+    return probs / probs.sum()
+
+
+def logprob_gap(logits: np.ndarray, token: int, reported: list) -> float:
+    """Return the largest error in one position's log-probabilities. A token missing from the top list counts too."""
+    logits = logits.astype(np.float64)
+    expected = logits - logits.max() - math.log(np.exp(logits - logits.max()).sum())
+    chosen, top = reported
+    gaps = [abs(chosen - expected[token])] + [abs(value - expected[top_id]) for top_id, value in top]
+    if top:
+        unlisted = np.delete(expected, [top_id for top_id, _ in top])
+        gaps.append(max(0.0, float(unlisted.max()) - min(value for _, value in top)))
+    return max(gaps)
+
+
+def compare(model: torch.nn.Module, generation: dict) -> dict:
+    """Turn one input line into its result line."""
+    prompt, output = generation["tokens"], generation["generated"]
+    sampling = generation.get("sampling") or {}
+    with torch.inference_mode():
+        input_ids = torch.tensor([prompt + output[:-1]])
+        logits = model(input_ids=input_ids, logits_to_keep=len(output)).logits[0].float().numpy()
+
+    max_gap, mismatches = 0.0, []
+    for index, token in enumerate(output):
+        adjusted = adjust_logits(logits[index], sampling, prompt, output[:index])
+        if sampling.get("temperature"):
+            probs = sampling_probabilities(adjusted, sampling)
+            uniform = philox_uniform(sampling["seed"], len(prompt) + index, generation.get("choice", 0))
+            cumulative = np.cumsum(probs)
+            expected = int(np.searchsorted(cumulative, uniform * cumulative[-1], side="right"))
+            distance = float(min(abs(uniform - cumulative[token]), abs(uniform - (cumulative[token] - probs[token]))))
+        else:
+            expected = int(np.argmax(adjusted))
+            distance = float(adjusted[expected] - adjusted[token])
+            max_gap = max(max_gap, distance)
+        if expected != token:
+            mismatches.append({"index": index, "expected": expected, "token": token, "distance": distance})
+    return {
+        "id": generation["id"],
+        "tokens": len(output),
+        "argmax": int((logits.argmax(axis=-1) == output).sum()),
+        "mismatches": mismatches,
+        "max_gap": max_gap,
+        "logprob_gap": max(map(logprob_gap, logits, output, generation.get("logprobs") or []), default=0.0),
+    }
+
+
+def main() -> None:
+    model = AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype=torch.float32, attn_implementation="sdpa").eval()
+    for line in sys.stdin:
+        if line.strip():
+            print(json.dumps(compare(model, json.loads(line))), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,114 @@
+"""The `segue top` command, which polls a cluster and redraws the terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from dataclasses import asdict
+from typing import Annotated, Any
+
+import grpc
+import typer
+from google.protobuf.json_format import MessageToDict
+from rich.console import Console, RenderableType
+from rich.live import Live
+from rich.text import Text
+
+from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.service.access import Role
+from segue_cli.connection import (
+    CaFile,
+    Catalog,
+    CertFile,
+    Json,
+    KeyFile,
+    Router,
+    Target,
+    describe_error,
+    fail,
+    local_cluster,
+    run,
+    run_async,
+)
+from segue_cli.output import print_json
+from segue_cli.overview import RPC_TIMEOUT_S, ClusterReader, open_reader
+from segue_cli.top import summary, tunnels
+
+Tunnels = Annotated[bool, typer.Option("--tunnels", help="Show the router's tunnels to its workers instead.")]
+Once = Annotated[bool, typer.Option("--once", help="Print the view once and exit.")]
+Every = Annotated[float, typer.Option(min=0.1, max=3_600, metavar="SECONDS", help="Refresh interval.")]
+
+
+def top(
+    router: Router = None,
+    catalog: Catalog = None,
+    show_tunnels: Tunnels = False,
+    once: Once = False,
+    as_json: Json = False,
+    every: Every = 1.0,
+    ca_file: CaFile = None,
+    cert_file: CertFile = None,
+    key_file: KeyFile = None,
+) -> None:
+    """Watch workers, queues, KV cache usage, hit rate by tier and TTFT. Press Ctrl-C to exit."""
+    if router is None:
+        local = local_cluster("--router HOST:PORT")
+        router, catalog = local.router, catalog or local.catalog
+    target = Target(router, ca_file, cert_file, key_file)
+
+    async def show_summary() -> None:
+        async with open_reader(target, catalog) as reader:
+            if not (once or as_json):
+                await _watch(_summary_screens(reader), every)
+                return
+            overview = await reader.overview()
+        if overview.fleet_error:
+            fail(overview.fleet_error)
+        if as_json:
+            print_json(asdict(overview))
+        else:
+            Console().print(summary.render(overview))
+
+    async def show_pool(stub: Any) -> None:
+        if as_json:
+            print_json(MessageToDict((await _fetch_pool(stub)).pool, preserving_proto_field_name=True))
+        elif once:
+            Console().print(tunnels.render(await _fetch_pool(stub), None, router))
+        else:
+            await _watch(_tunnel_screens(stub, target), every)
+
+    if show_tunnels:
+        run(target, show_pool, stub=router_pb2_grpc.RouterStub, service="router")
+    else:
+        run_async(show_summary())
+
+
+async def _watch(screens: AsyncIterator[RenderableType], every_s: float) -> None:
+    with Live(console=Console(), screen=True, auto_refresh=False) as live:
+        async for screen in screens:
+            live.update(screen, refresh=True)
+            await asyncio.sleep(every_s)
+
+
+async def _summary_screens(reader: ClusterReader) -> AsyncIterator[RenderableType]:
+    while True:
+        yield summary.render(await reader.overview())
+
+
+async def _tunnel_screens(stub: Any, router: Target) -> AsyncIterator[RenderableType]:
+    """Yield the tunnel view, or the error while the router is unreachable."""
+    current: tunnels.Sample | None = None
+    while True:
+        previous = current
+        try:
+            current = await _fetch_pool(stub)
+            yield tunnels.render(current, previous, str(router.address))
+        except grpc.aio.AioRpcError as error:
+            current = None
+            yield Text(describe_error(error, Role.ROUTER, router), style="bold red")
+
+
+async def _fetch_pool(stub: Any) -> tunnels.Sample:
+    response = await stub.GetPool(router_pb2.GetPoolRequest(), timeout=RPC_TIMEOUT_S)
+    return tunnels.Sample(response.pool, time.monotonic())

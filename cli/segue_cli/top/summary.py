@@ -1,0 +1,81 @@
+"""Render the default view of `segue top`: queues, cache hits, TTFT and the workers. It fits 80 columns."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from segue_cli.overview import Fleet, Overview, Traffic, Worker
+
+_BAR_CHARS = 10
+_STATE_STYLES = {"ready": "green", "degraded": "yellow", "draining": "yellow", "unlisted": "yellow"}
+
+
+def render(overview: Overview) -> RenderableType:
+    """Build the whole screen. The workers come last, because a large fleet runs off the bottom."""
+    lines = Table.grid(padding=(0, 2))
+    lines.add_column(style="bold", no_wrap=True)
+    lines.add_column(overflow="fold")
+    fleet, traffic = overview.fleet, overview.traffic
+    rows = _fleet_rows(fleet, overview.router) if fleet else [("router", Text(str(overview.fleet_error), "bold red"))]
+    rows += _traffic_rows(traffic) if traffic else [("requests", Text(str(overview.traffic_error), "yellow"))]
+    for row in rows:
+        lines.add_row(*row)
+    return Group(lines, "", _workers(fleet)) if fleet and fleet.workers else lines
+
+
+def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
+    workers = fleet.workers
+    ready = sum(worker.state == "ready" for worker in workers)
+    running, waiting = sum(worker.running for worker in workers), sum(worker.waiting for worker in workers)
+    return [
+        ("router", Text.assemble(f"{router} ", _state(fleet.readiness))),
+        ("workers", Text(f"{ready} of {len(workers)} ready", "" if 0 < ready == len(workers) else "bold red")),
+        ("queue", Text(f"{running} running, {waiting} waiting on workers, {fleet.queued} waiting in this router")),
+    ]
+
+
+def _traffic_rows(traffic: Traffic) -> list[tuple[str, Text]]:
+    if not traffic.requests:
+        return [("requests", Text("none ended in the last hour"))]
+    since = datetime.fromtimestamp(traffic.requests[-1].decided_ms / 1_000)
+    incomplete = sum(request.outcome != "completed" for request in traffic.requests)
+    rows = [("requests", Text(f"the latest {len(traffic.requests)}, since {since:%X}; {incomplete} did not complete"))]
+    if traffic.hit_rate is not None:
+        total = sum(traffic.tokens.values())
+        tiers = (f"{tier} {count / total:.0%}" for tier, count in traffic.tokens.items() if tier != "computed")
+        rows.append(("hit rate", Text(f"{traffic.hit_rate:.0%} of tokens: {', '.join(tiers)}")))
+    if traffic.ttft_p50_ms is not None:
+        percentiles = f"p50 {traffic.ttft_p50_ms:,.0f} ms, p95 {traffic.ttft_p95_ms:,.0f} ms"
+        rows.append(("TTFT", Text(f"{percentiles}; median prediction error {traffic.prediction_error:.0%}")))
+    return rows
+
+
+def _workers(fleet: Fleet) -> Table:
+    table = Table(box=None, header_style="bold", pad_edge=False, collapse_padding=True)
+    table.add_column("worker", overflow="fold")
+    table.add_column("state", no_wrap=True)
+    for heading in ("running", "waiting", "queue ms", "KV in use", "cached"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    several_models = len({tuple(worker.models) for worker in fleet.workers}) > 1
+    for worker in fleet.workers:
+        name = Text(worker.name)
+        if several_models:
+            name.append(f"\n{', '.join(worker.models)}", "dim")
+        load = (f"{worker.running}/{worker.lanes}", str(worker.waiting), f"{worker.queue_ms:,.0f}")
+        table.add_row(name, _state(worker.state), *((*load, *_kv_usage(worker)) if worker.kv_total_tokens else ()))
+    return table
+
+
+def _kv_usage(worker: Worker) -> tuple[Text, str]:
+    used, cached = (tokens / worker.kv_total_tokens for tokens in (worker.kv_used_tokens, worker.kv_cached_tokens))
+    used_chars, filled_chars = round(used * _BAR_CHARS), round((used + cached) * _BAR_CHARS)
+    bar = ("█" * used_chars).ljust(filled_chars, "▒").ljust(_BAR_CHARS, "·")
+    return Text.assemble((bar, "cyan"), f"{used:5.0%}"), f"{cached:.0%}"
+
+
+def _state(state: str) -> Text:
+    return Text(state, _STATE_STYLES.get(state, "bold red"))

@@ -1,0 +1,181 @@
+"""`segue up`: run a whole cluster on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, closing, contextmanager
+from pathlib import Path
+
+from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+from segue_cli.connection import Target, console
+from segue_cli.discovery import LocalCluster, announce
+from segue_cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_cluster
+from segue_cli.embedded.logs import ClusterLogs
+from segue_cli.embedded.ports import port_is_free
+from segue_cli.embedded.state import clear_state
+
+DEFAULT_PORT = 8_000
+
+
+def default_port() -> int:
+    """Return the usual API port if it is free, otherwise 0, which stands for any free port."""
+    return DEFAULT_PORT if port_is_free(DEFAULT_PORT) else 0
+
+
+def curl_example(cluster: Cluster, model: str) -> str:
+    """Return a chat request that can be pasted into a shell."""
+    messages = [{"role": "user", "content": "Why is the sea salty?"}]
+    body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": 64}
+    authorization = ' -H "Authorization: Bearer $SEGUE_API_KEY"' if _requires_key(cluster) else ""
+    return (
+        f"curl {cluster.base_url}/chat/completions{authorization} -H 'Content-Type: application/json' \\\n"
+        f"  -d {shlex.quote(json.dumps(body))}"
+    )
+
+
+def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
+    """Run a cluster until Ctrl-C, SIGTERM or SIGHUP, and return the exit code.
+
+    Args:
+        spec: The cluster to run.
+        fresh: Delete the previous state first.
+        verbose: Show every log line, not only warnings and errors.
+    """
+    try:
+        if fresh:
+            clear_state(spec.state)
+        with closing(ClusterLogs(spec.state / "logs", console, verbose=verbose)) as logs:
+            asyncio.run(_serve(spec, logs))
+    except START_ERRORS as error:
+        _report(str(error))
+        return 1
+    except OSError as error:
+        _report(f"{error}: check that the --state folder and the user's cache folder are writable")
+        return 1
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        _report("interrupted; all processes are stopped")
+        return 130
+    return 0
+
+
+class _StopSignals:
+    """Turn signals into the shutdown of the task that creates this object.
+
+    The first signal cancels a start that is in progress, or else ends `wait`. A further Ctrl-C cancels the graceful
+    shutdown, which kills the remaining processes. SIGTERM and SIGHUP never do that, because `make` and shells forward
+    them, so they often arrive twice.
+    """
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._serving = False
+        self._stop_requested = asyncio.Event()
+        signals = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` asks to ignore it.
+            signals.append(signal.SIGHUP)
+        for signum in signals:
+            asyncio.get_running_loop().add_signal_handler(signum, self._handle, signum)
+
+    async def wait(self) -> None:
+        """Mark the start as complete, and wait for a signal."""
+        self._serving = True
+        await self._stop_requested.wait()
+
+    def _handle(self, signum: int) -> None:
+        if signum == signal.SIGHUP:
+            # The terminal is gone, and a failed write to it would abort the shutdown.
+            with Path(os.devnull).open("w") as devnull:
+                os.dup2(devnull.fileno(), sys.stderr.fileno())
+        if not self._stop_requested.is_set():
+            self._stop_requested.set()
+            if not self._serving:
+                self._task.cancel()
+        elif signum == signal.SIGINT:
+            self._task.cancel()
+
+
+async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
+    # Importing the HTTP server would slow every other command down.
+    from segue_cli.dashboard.server import serve_dashboard
+
+    stop = _StopSignals()
+    # The dashboard stops last, or its shutdown would absorb the second Ctrl-C that is meant for the cluster's.
+    async with AsyncExitStack() as outer_stack, AsyncExitStack() as stack:
+        with _startup_progress() as progress:
+            cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
+            dashboard = serve_dashboard(Target(cluster.router_target), cluster.catalog_target, cluster.base_url)
+            dashboard_link = await outer_stack.enter_async_context(dashboard)
+        addresses = LocalCluster(
+            state=spec.state,
+            api_url=cluster.base_url,
+            router=cluster.router_target,
+            catalog=cluster.catalog_target,
+            s3_settings=cluster.s3_server.service_settings,
+        )
+        with announce(addresses):
+            print(_summary(cluster, dashboard_link, logs.folder), flush=True)
+            await stop.wait()
+        _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
+
+
+@contextmanager
+def _startup_progress() -> Iterator[Callable[[str, float], None]]:
+    """Yield a callback that draws a progress bar on a terminal, and elsewhere prints each step once."""
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn())
+    printed: set[str] = set()
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+        task = bar.add_task("starting", total=1.0)
+
+        def update(step: str, fraction: float) -> None:
+            # A bar that reaches its total stops its spinner and clock for good, although more steps follow.
+            bar.update(task, description=step, completed=min(fraction, 0.99))
+            if not console.is_terminal and step not in printed:
+                printed.add(step)
+                _report(step)
+
+        yield update
+
+
+def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path) -> str:
+    rows = {
+        "API": cluster.base_url,
+        "dashboard": dashboard_link,
+        "model": ", ".join(cluster.model_folders),
+        "router": f"{cluster.router_target} (gRPC)",
+        "catalog": f"{cluster.catalog_target} (gRPC)",
+        **{name: f"{worker.target} (gRPC)" for name, worker in cluster.workers.items()},
+        "logs": _short_path(log_folder),
+    }
+    table = "\n".join(f"  {label:<11}{value}" for label, value in rows.items())
+    # `make up` runs this command from a virtual environment that the user has not activated.
+    segue = "segue" if shutil.which("segue") else _short_path(Path(sys.executable).with_name("segue"))
+    condition = ", after `export SEGUE_API_KEY=<your key>`" if _requires_key(cluster) else ""
+    return (
+        f"\nSegue is ready. Ctrl-C stops it.\n\n{table}\n\n"
+        f"Try these in another terminal{condition}:\n\n"
+        f"{segue} chat        # chat, and see what each turn reused\n"
+        f"{segue} cache ls    # list the stored KV cache\n"
+        f"{curl_example(cluster, next(iter(cluster.model_folders)))}\n"
+    )
+
+
+def _requires_key(cluster: Cluster) -> bool:
+    return "keys_file" in cluster.spec.ingress_settings
+
+
+def _short_path(path: Path) -> str:
+    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
+
+
+def _report(message: str) -> None:
+    print(f"segue up: {message}", file=sys.stderr, flush=True)

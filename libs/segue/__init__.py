@@ -1,0 +1,1 @@
+"""The libraries that Segue's services share. docs/architecture.md lists them under "Folders"."""

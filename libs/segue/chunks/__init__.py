@@ -1,0 +1,11 @@
+"""Storage for KV cache chunks outside the GPU: host RAM, local SSD, other workers and S3.
+
+A chunk is the KV cache of up to 256 tokens, stored as one object per layer group (see `segue.continuation`).
+
+- `tiers` holds the storage interface and its implementations, which move bytes without checking them.
+- `verification.open_verified` reads an object from any tier and checks it before use.
+- `cost` measures each tier's latency and bandwidth, and `hedging` decides when to try a second tier.
+- `gate` limits the bytes in flight, and `errors` lists the ways a tier can fail.
+
+Tier methods block, so call them from worker threads and never on an event loop.
+"""

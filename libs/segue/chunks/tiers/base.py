@@ -1,0 +1,215 @@
+"""The interface of a storage tier for KV cache chunks.
+
+A `Source` can be read, and a `Tier` can also be written. Every implementation guarantees the following, which
+tests/libs/chunks/tiers/test_conformance.py checks:
+
+- Methods are blocking and thread-safe.
+- A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
+- Writes are atomic: a concurrent read sees the whole object or none of it.
+- Reads return unchecked bytes. Use `segue.chunks.verification.open_verified` to get bytes that are safe to use.
+"""
+
+from __future__ import annotations
+
+import enum
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from segue.chunks.cost import CostMeter
+from segue.continuation.errors import ObjectError
+from segue.continuation.hashing import Tokens
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import LayerGroup
+from segue.continuation.object_format import ObjectMetadata, object_format
+from segue.continuation.objects import object_key
+
+Parts = Sequence[memoryview]
+"""An object's bytes as consecutive C-contiguous buffers, so that writing needs no concatenation."""
+
+
+class TierKind(enum.Enum):
+    """The storage medium of a tier."""
+
+    RAM = "ram"
+    SSD = "ssd"
+    PEER = "peer"
+    OBJECT = "object"
+
+
+@dataclass(frozen=True, slots=True)
+class StoredObject:
+    """The result of `stat` or `put`.
+
+    Attributes:
+        size: Size in bytes.
+        etag: The S3 ETag, or empty in other tiers.
+        created: Whether this call wrote the object.
+    """
+
+    size: int
+    etag: str = ""
+    created: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectedObject:
+    """The object that a restore needs, against which the fetched bytes are verified.
+
+    Attributes:
+        metadata: The chunk's identity and token range.
+        group: The layers and tensor shape.
+        content: The content id, a BLAKE3 hash of the whole object.
+        tokens: The prompt's token ids for the chunk's range.
+    """
+
+    metadata: ObjectMetadata
+    group: LayerGroup
+    content: str
+    tokens: Tokens = field(repr=False)
+
+    @property
+    def key(self) -> ObjectKey:
+        return object_key(self.metadata, self.content)
+
+    @property
+    def size(self) -> int:
+        """The object's size in bytes, including its header."""
+        return object_format(self.metadata, self.group).size
+
+
+class Transfer(threading.Event):
+    """A handle for cancelling a read and following its progress from another thread.
+
+    Setting the event makes the read raise `AbortedError`. `received_bytes` stays valid after a failure or cancellation.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.received_bytes = 0
+        self._callbacks: list[Callable[[], object]] = []
+        self._lock = threading.Lock()
+
+    def add_received(self, count: int) -> None:
+        """Record that `count` more bytes have arrived."""
+        with self._lock:
+            self.received_bytes += count
+
+    def set(self) -> None:
+        """Cancel the read. Idempotent."""
+        super().set()
+        with self._lock:
+            callbacks = list(self._callbacks)
+        for callback in callbacks:
+            callback()
+
+    @contextmanager
+    def on_cancel(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Run `callback` if the read is cancelled before or during the block. It may run repeatedly, on any thread."""
+        with self._lock:
+            self._callbacks.append(callback)
+        try:
+            if self.is_set():
+                callback()
+            yield
+        finally:
+            with self._lock:
+                self._callbacks.remove(callback)
+
+
+class ObjectBuffer(Protocol):
+    """An object's bytes, which stay valid and unchanged until `release`, even if the object is removed."""
+
+    @property
+    def data(self) -> memoryview: ...
+
+    @property
+    def verified(self) -> bool:
+        """Whether these bytes already passed verification in this process."""
+        ...
+
+    def mark_verified(self) -> None:
+        """Record that the bytes passed verification."""
+        ...
+
+    def release(self) -> None:
+        """Allow the tier to evict the bytes. Idempotent."""
+        ...
+
+
+class OwnedBuffer:
+    """An `ObjectBuffer` for downloaded bytes, which belong to the reader alone."""
+
+    def __init__(self, data: memoryview) -> None:
+        self.data = data
+        self.verified = False
+
+    def mark_verified(self) -> None:
+        self.verified = True
+
+    def release(self) -> None:
+        """Drop this reference to the bytes, because the buffer object may outlive its share of a memory budget."""
+        self.data = memoryview(b"")
+
+
+class Source(Protocol):
+    """A place from which objects can be read."""
+
+    @property
+    def kind(self) -> TierKind: ...
+
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
+        """Return an object's bytes. The caller must release the buffer.
+
+        Args:
+            key: The object to read.
+            size: Expected size in bytes. Remote tiers allocate and enforce it, and local tiers ignore it.
+            timeout_s: Time limit for the whole call.
+            abort: Lets another thread cancel the read.
+
+        Raises:
+            MissingObjectError: If the tier does not have the object.
+        """
+        ...
+
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
+        """Describe an object, or return None if the tier does not have it."""
+        ...
+
+    def reject(self, key: ObjectKey, error: ObjectError) -> None:
+        """Report that an object failed verification. Local tiers stop serving it, and remote tiers only count it."""
+        ...
+
+    @property
+    def meter(self) -> CostMeter:
+        """The tier's read cost estimate, which `open_verified` updates."""
+        ...
+
+    def close(self) -> None:
+        """Release the tier's resources. Idempotent. Later reads and writes raise `TierClosedError`."""
+        ...
+
+
+class Tier(Source, Protocol):
+    """A `Source` that can also be written."""
+
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
+        """Store an object, and return once it is as durable as the medium allows.
+
+        An existing object is kept. Keys contain the content hash, so it has the same bytes.
+
+        Raises:
+            TierFullError: If eviction cannot make room.
+        """
+        ...
+
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
+        """Delete an object if it exists. Buffers that readers hold stay valid."""
+        ...
+
+
+def size_of(parts: Parts) -> int:
+    """Return the total size of the parts in bytes."""
+    return sum(part.nbytes for part in parts)

@@ -1,0 +1,347 @@
+"""The durable tier: KV cache chunks in an S3 bucket that all workers share.
+
+Large objects are read as parallel ranges and written as parallel parts. Reads and writes use separate thread pools, so
+that checkpoints cannot starve restores. Failed requests are retried with backoff within the call's timeout.
+
+Writes are conditional on the key being absent. Some stores keep an empty object when a writer dies, so an existing
+object of the wrong size is overwritten. That is safe because a key contains its content hash: concurrent writers send
+the same bytes.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+
+from segue.backoff import Backoff
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.chunks.errors import (
+    AbortedError,
+    AccessRefusedError,
+    MissingBucketError,
+    MissingObjectError,
+    ServerFailedError,
+    SizeMismatchError,
+    TierClosedError,
+    TierError,
+    TierTimeoutError,
+    UnreachableError,
+)
+from segue.chunks.tiers.base import ObjectBuffer, OwnedBuffer, Parts, StoredObject, TierKind, Transfer
+from segue.continuation.errors import ObjectError
+from segue.continuation.keys import ObjectKey
+from segue.counters import counter
+from segue.s3.client import S3Client
+from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
+from segue.s3.settings import S3Config
+
+T = TypeVar("T")
+
+MAX_RANGES = 5
+"""Maximum ranges per read. Every request has a fixed cost, so a larger object gets larger ranges."""
+
+_INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=100_000)
+_BACKOFF = Backoff(initial_s=0.1, max_s=2.0, jitter=1.0)
+_READ_BLOCK_BYTES = 1 << 20
+_ABORT_UPLOAD_TIMEOUT_S = 2.0
+_MIN_STAT_TIMEOUT_S = 1.0
+_PROBE_SIZES = (1, 4 << 20)
+
+
+@dataclass
+class ObjectStoreCounts:
+    """Metrics of the object store tier."""
+
+    gets: int = counter("Objects read")
+    puts: int = counter("Objects created by this worker")
+    existed: int = counter("Writes that found the object already present")
+    replaced: int = counter("Objects overwritten because they had the wrong size")
+    read_bytes: int = counter("Bytes read")
+    written_bytes: int = counter("Bytes written")
+    failed: int = counter("Requests that failed after all retries")
+    retried: int = counter("Request attempts that failed")
+    slow: int = counter("Requests that timed out")
+    rejected: int = counter("Objects that failed verification")
+
+
+class _Operation:
+    """The deadline and cancellation state that all requests of one tier call share."""
+
+    def __init__(self, name: str, timeout_s: float, transfer: Transfer | None = None) -> None:
+        self.name = name
+        self.deadline = time.monotonic() + timeout_s
+        self.transfer = transfer or Transfer()
+        self.sibling_failed = threading.Event()
+
+    @property
+    def remaining_s(self) -> float:
+        return max(0.0, self.deadline - time.monotonic())
+
+    def check(self) -> None:
+        """Raise if the caller cancelled, a parallel request failed or the deadline passed."""
+        if self.transfer.is_set() or self.sibling_failed.is_set():
+            raise AbortedError(f"{self.name} was cancelled")
+        if not self.remaining_s:
+            raise TierTimeoutError(f"{self.name} timed out", remedy="check the store's load, or raise the timeout")
+
+    def run_parallel(self, executor: ThreadPoolExecutor, jobs: Sequence[Callable[[], T]]) -> list[T]:
+        """Run the first job on this thread and the rest on the executor. The first failure stops all and is raised."""
+        results: dict[int, T] = {}
+        errors: list[BaseException] = []
+
+        def run(index: int) -> None:
+            try:
+                results[index] = jobs[index]()
+            except BaseException as error:
+                errors.append(error)
+                self.sibling_failed.set()
+
+        futures = [executor.submit(run, index) for index in range(1, len(jobs))]
+        run(0)
+        # Wait even after a failure, because the jobs share the caller's buffer.
+        for future in futures:
+            future.result()
+        if errors:
+            raise errors[0]
+        return [results[index] for index in range(len(jobs))]
+
+
+class ObjectStoreTier:
+    """A `Tier` backed by an S3 bucket.
+
+    Args:
+        config: The bucket and its credentials.
+        connections: Concurrent range reads, besides the one that each caller runs itself.
+        part_threads: The same for the parts of uploads.
+        range_bytes: Approximate size of each range of a parallel read, up to `MAX_RANGES` of them.
+        part_bytes: Larger objects are written in parts of this size. S3 requires at least 5 MiB.
+        max_attempts: Maximum attempts per request.
+        stall_timeout_s: Maximum time that a read may receive no bytes.
+    """
+
+    kind = TierKind.OBJECT
+
+    def __init__(
+        self,
+        config: S3Config,
+        *,
+        connections: int = 8,
+        part_threads: int = 4,
+        range_bytes: int = 4 << 20,
+        part_bytes: int = 16 << 20,
+        max_attempts: int = 3,
+        stall_timeout_s: float = 2.0,
+    ) -> None:
+        self.bucket = config.bucket
+        self.meter = CostMeter(_INITIAL_COST)
+        self.counts = ObjectStoreCounts()
+        self._range_bytes, self._part_bytes, self._max_attempts = range_bytes, part_bytes, max_attempts
+        # The pool also keeps the connections of the callers' own threads.
+        self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
+        self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
+        self._writers = ThreadPoolExecutor(part_threads, thread_name_prefix="s3-part")
+        self._closed = False
+
+    def check(self, timeout_s: float = 10.0) -> None:
+        """Raise a `TierError` unless the bucket exists and the credentials work."""
+        self._request(_Operation("bucket check", timeout_s), lambda: self._client.ensure_bucket(create=False))
+
+    def wait_until_reachable(self, timeout_s: float) -> None:
+        """Repeat `check` while it fails with a retryable error. After `timeout_s`, raise the last error."""
+        deadline = time.monotonic() + timeout_s
+        for attempt in itertools.count(1):
+            try:
+                self.check()
+                return
+            except TierError as error:
+                delay_s = _BACKOFF.delay_s(attempt, random.random())  # noqa: S311
+                if not error.retryable or time.monotonic() + delay_s >= deadline:
+                    raise
+                time.sleep(delay_s)
+
+    def probe(self, timeout_s: float = 5.0) -> None:
+        """Measure latency and bandwidth by reading two probe objects, which are written once per bucket."""
+        for size in _PROBE_SIZES:
+            key = f"probe/{size}"
+            self._put(key, memoryview(bytes(size)), timeout_s)
+            operation = _Operation(f"read of {key}", timeout_s)
+            for _ in range(2):
+                with self.meter.reading() as read:
+                    read.bytes = self._read(key, size, operation).nbytes
+
+    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
+        """Download an object into a new buffer. Raises `SizeMismatchError` unless it is `size` bytes long."""
+        data = self._read(key.text, size, _Operation(f"read of {key.text}", timeout_s, abort))
+        self.counts.gets += 1
+        self.counts.read_bytes += size
+        return OwnedBuffer(data)
+
+    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
+        """Return the object's size and ETag, or None if it does not exist."""
+        return self._stat(key.text, timeout_s)
+
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
+        """Upload an object unless it exists. Raises `SizeMismatchError` if a wrong-sized one cannot be replaced."""
+        body = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+        stored = self._put(key.text, body, timeout_s)
+        if stored.created:
+            self.counts.puts += 1
+            self.counts.written_bytes += body.nbytes
+        else:
+            self.counts.existed += 1
+        return stored
+
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
+        """Delete an object if it exists."""
+        self._request(_Operation(f"removal of {key.text}", timeout_s), lambda: self._client.remove(key.text))
+
+    def reject(self, key: ObjectKey, error: ObjectError) -> None:
+        """Count a corrupt object. Deleting it is left to the catalog's garbage collector."""
+        self.counts.rejected += 1
+
+    def close(self) -> None:
+        """Wait for running ranges and parts, which end by their deadlines, and close the connections."""
+        self._closed = True
+        self._readers.shutdown(wait=True, cancel_futures=True)
+        self._writers.shutdown(wait=True, cancel_futures=True)
+        self._client.close()
+
+    def _read(self, key: str, size: int, operation: _Operation) -> memoryview:
+        self._check_open()
+        buffer = np.empty(size, np.uint8).data
+        # Equal ranges avoid spending a request on a small remainder.
+        num_ranges = min(max(1, round(size / self._range_bytes)), MAX_RANGES)
+        bounds = [size * index // num_ranges for index in range(num_ranges + 1)]
+
+        def read_with_retries(start: int, end: int) -> None:
+            self._request(operation, lambda: self._read_range(key, buffer, start, end, operation))
+
+        jobs = [partial(read_with_retries, start, end) for start, end in itertools.pairwise(bounds)]
+        operation.run_parallel(self._readers, jobs)
+        return buffer
+
+    def _read_range(self, key: str, buffer: memoryview, start: int, end: int, operation: _Operation) -> None:
+        """Fill `buffer[start:end]` with the same range of the object, in one request."""
+        ranged = end - start < buffer.nbytes
+        download = self._client.download(key, start, end - start if ranged else 0)
+        if download is None:
+            raise MissingObjectError(f"{key} is not in bucket {self.bucket!r}", remedy="try another tier")
+        with closing(download):
+            size = download.object_size(ranged=ranged)
+            if size != buffer.nbytes:
+                raise SizeMismatchError(
+                    f"{key} has {size} bytes, expected {buffer.nbytes}", remedy="run `segue cache verify`"
+                )
+            offset = start
+            while offset < end:
+                operation.check()
+                block = download.read(min(_READ_BLOCK_BYTES, end - offset))
+                if not block:
+                    raise UnreachableError(f"{key} was cut off after {offset} of {size} bytes", remedy="retry")
+                buffer[offset : offset + len(block)] = block
+                offset += len(block)
+                operation.transfer.add_received(len(block))
+
+    def _stat(self, key: str, timeout_s: float) -> StoredObject | None:
+        stat = self._request(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))
+        return None if stat is None else StoredObject(stat.size, stat.etag)
+
+    def _put(self, key: str, body: memoryview, timeout_s: float) -> StoredObject:
+        operation = _Operation(f"write of {key}", timeout_s)
+        etag = self._write(key, body, operation, overwrite=False)
+        if etag is not None:
+            return StoredObject(len(body), etag, created=True)
+        existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
+        if existing is not None and existing.size != len(body):
+            self._write(key, body, operation, overwrite=True)
+            self.counts.replaced += 1
+            existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
+        if existing is None or existing.size != len(body):
+            raise SizeMismatchError(
+                f"{key} has {existing.size if existing else 'no'} bytes after a write of {len(body)}",
+                remedy="check that the bucket allows overwrites, and run `segue cache verify`",
+            )
+        return existing
+
+    def _write(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> str | None:
+        """Return the new object's ETag, or None if the key exists and `overwrite` is false."""
+        if len(body) <= self._part_bytes:
+            return self._request(operation, lambda: self._client.put(key, body, overwrite=overwrite))
+        # S3 tests the condition only after all parts are sent, so check first to avoid sending them in vain.
+        if not overwrite and self._stat(key, operation.remaining_s) is not None:
+            return None
+        upload = self._request(operation, lambda: self._client.create_upload(key))
+
+        def send_part(number: int, start: int) -> str:
+            part = body[start : start + self._part_bytes]
+            return self._request(operation, lambda: self._client.upload_part(upload, number, part))
+
+        etag = None
+        try:
+            starts = range(0, len(body), self._part_bytes)
+            jobs = [partial(send_part, number, start) for number, start in enumerate(starts, start=1)]
+            etags = operation.run_parallel(self._writers, jobs)
+            etag = self._request(operation, lambda: self._client.complete_upload(upload, etags, overwrite=overwrite))
+        finally:
+            if etag is None:
+                cleanup = _Operation(f"abort of the upload of {key}", _ABORT_UPLOAD_TIMEOUT_S)
+                with suppress(TierError):  # The catalog's garbage collector removes abandoned uploads later.
+                    self._request(cleanup, lambda: self._client.abort_upload(upload))
+        return etag
+
+    def _request(self, operation: _Operation, send: Callable[[], T]) -> T:
+        """Make a request, retrying until it succeeds or the attempts or the time run out."""
+        self._check_open()
+        failures = 0
+        while True:
+            try:
+                return self._attempt(operation, send)
+            except (MissingObjectError, AbortedError):
+                raise
+            except TierError as error:
+                failures += 1
+                self.counts.retried += 1
+                delay_s = _BACKOFF.delay_s(failures, random.random())  # noqa: S311
+                if not error.retryable or failures >= self._max_attempts or delay_s >= operation.remaining_s:
+                    if isinstance(error, TierTimeoutError):
+                        self.counts.slow += 1
+                    else:
+                        self.counts.failed += 1
+                    raise
+            operation.transfer.wait(delay_s)  # Cancellation ends the wait early.
+
+    def _attempt(self, operation: _Operation, send: Callable[[], T]) -> T:
+        operation.check()
+        try:
+            with self._client.deadline(operation.deadline):
+                return send()
+        except StoreError as error:
+            raise _tier_error_type(error)(f"{operation.name}: {error.message}", remedy=error.remedy) from error
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise TierClosedError("the object store tier is closed")
+
+
+def _tier_error_type(error: StoreError) -> type[TierError]:
+    match error:
+        case BucketMissingError() | StoreResponseError(code="NoSuchBucket"):
+            return MissingBucketError
+        case StoreDeniedError():
+            return AccessRefusedError
+        case StoreTimeoutError():
+            return TierTimeoutError
+        case StoreResponseError():
+            return ServerFailedError
+        case _:
+            return UnreachableError

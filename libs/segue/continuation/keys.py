@@ -1,0 +1,87 @@
+"""Keys of stored KV cache objects: `v1/<fingerprint>/<owner>/<hash>/<group>/<content id>.safetensors`.
+
+The same text is the S3 key and the relative path in the SSD tier. Because it includes the content id, writes are
+idempotent and the catalog can be rebuilt from the bucket. The owner precedes the chunk hash, so one prefix listing
+finds all of a tenant's objects for a model.
+
+Frozen (stored caches depend on it): the order and spelling of the parts.
+"""
+
+import re
+from dataclasses import dataclass
+
+from segue.continuation.errors import IdentityError
+from segue.continuation.hashing import to_raw
+from segue.continuation.tenancy import OWNER_BYTES
+
+KEY_VERSION = "v1"
+SUFFIX = ".safetensors"
+_GROUP = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*")
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectKey:
+    """A validated object key, which is safe to use as a relative path. Ids are lowercase hex.
+
+    Attributes:
+        fingerprint: Identifies the model.
+        owner: Identifies the tenant.
+        hash: The chunk's prefix hash.
+        group: The layer group's name.
+        content_id: The BLAKE3 hash of the object's bytes.
+
+    Raises:
+        IdentityError: If a part is malformed.
+    """
+
+    fingerprint: str
+    owner: str
+    hash: str
+    group: str
+    content_id: str
+
+    def __post_init__(self) -> None:
+        to_raw(self.fingerprint, "fingerprint")
+        to_raw(self.owner, "owner", OWNER_BYTES)
+        to_raw(self.hash, "hash")
+        to_raw(self.content_id, "content id")
+        if not _GROUP.fullmatch(self.group):
+            raise IdentityError(f"group is {self.group!r}: expected lowercase letters, digits and '-'")
+
+    @property
+    def text(self) -> str:
+        """The key as a slash-separated string."""
+        return f"{key_prefix(self.fingerprint, self.owner, self.hash)}{self.group}/{self.content_id}{SUFFIX}"
+
+
+def key_prefix(fingerprint: str, owner: str | None = None, chunk_hash: str | None = None) -> str:
+    """Return the listing prefix, ending in "/", for a model, for one of its tenants, or for one chunk.
+
+    Raises:
+        IdentityError: If an id is malformed, or `chunk_hash` is given without `owner`.
+    """
+    to_raw(fingerprint, "fingerprint")
+    parts = [KEY_VERSION, fingerprint]
+    if owner is not None:
+        to_raw(owner, "owner", OWNER_BYTES)
+        parts.append(owner)
+    if chunk_hash is not None:
+        if owner is None:
+            raise IdentityError(f"chunk {chunk_hash} without an owner has no key prefix: pass the owner too")
+        to_raw(chunk_hash, "hash")
+        parts.append(chunk_hash)
+    return "/".join(parts) + "/"
+
+
+def parse_key(text: str) -> ObjectKey:
+    """Parse the result of `ObjectKey.text`.
+
+    Raises:
+        IdentityError: If the text is not a valid version 1 key.
+    """
+    parts = text.split("/")
+    if len(parts) != 6 or parts[0] != KEY_VERSION or not parts[5].endswith(SUFFIX):
+        raise IdentityError(
+            f"{text!r} is not an object key: expected v1/<fingerprint>/<owner>/<hash>/<group>/<id>{SUFFIX}"
+        )
+    return ObjectKey(parts[1], parts[2], parts[3], parts[4], parts[5].removesuffix(SUFFIX))

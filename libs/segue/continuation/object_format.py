@@ -1,0 +1,218 @@
+"""The file format of a stored KV cache object: its header, and the position of each tensor.
+
+An object is a safetensors file: a little-endian u64 header length, a JSON header padded with spaces to a multiple of 8
+bytes, and the tensors without gaps. It holds one chunk of one layer group:
+
+- `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are stored after the rotary embedding.
+- `tokens`: int32 [tokens].
+
+`__metadata__` has the single key `segue`. The safetensors library orders multiple keys differently in each process,
+which would change the content id. The header depends only on the metadata and the layers, so a reader validates it by
+rebuilding it and comparing bytes. This module builds the header itself so that writing need not copy the tensors.
+
+Frozen (stored caches depend on it): the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors
+follow the safetensors library's order: float32, int32, then 16-bit types, and within a dtype by name as text ("k.10"
+precedes "k.2").
+"""
+
+import json
+import re
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING
+
+from segue.continuation.canonical import canonical_json
+from segue.continuation.chain import CHUNK_TOKENS, check_length, check_start
+from segue.continuation.errors import IdentityError, MalformedObjectError, TruncatedObjectError
+from segue.continuation.hashing import to_raw
+from segue.continuation.layout import DTYPES, LayerGroup, parse_group_name
+from segue.continuation.tenancy import OWNER_BYTES
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+OBJECT_VERSION = 1
+METADATA_KEY = "segue"
+TOKENS_TENSOR = "tokens"
+_LENGTH_BYTES = 8
+_MAX_HEADER_BYTES = 1 << 20  # Enough for 4,000 layers. A larger length prefix indicates corruption.
+_STORED_ORDER = ("F32", "I32", "F16", "BF16")
+_LAYER_TENSOR = re.compile(r"[kv]\.(0|[1-9][0-9]{0,5})")
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectMetadata:
+    """The identity recorded in an object's header. Ids are lowercase hex.
+
+    Attributes:
+        fingerprint: Identifies the model.
+        parent: The hash of the previous chunk, or the chain's root.
+        hash: This chunk's prefix hash.
+        owner: Identifies the tenant.
+        group: The layer group's name.
+        start: The first token position.
+        end: The position after the last token.
+
+    Raises:
+        IdentityError: If an id is malformed or the range is not that of a chunk or tail.
+    """
+
+    fingerprint: str
+    parent: str
+    hash: str
+    owner: str
+    group: str
+    start: int
+    end: int
+
+    def __post_init__(self) -> None:
+        to_raw(self.fingerprint, "fingerprint")
+        to_raw(self.parent, "parent")
+        to_raw(self.hash, "hash")
+        to_raw(self.owner, "owner", OWNER_BYTES)
+        check_start(self.start)
+        check_length(self.end - self.start)
+
+    @property
+    def tokens(self) -> int:
+        """The number of tokens: 256, or fewer for a tail."""
+        return self.end - self.start
+
+    @property
+    def is_tail(self) -> bool:
+        """Whether this is a partial chunk, which the full chunk supersedes once it exists."""
+        return self.tokens < CHUNK_TOKENS
+
+    @property
+    def json(self) -> str:
+        """Canonical JSON as stored under the metadata key `segue`."""
+        return canonical_json(
+            {"v": OBJECT_VERSION, **{field.name: getattr(self, field.name) for field in fields(self)}}
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class TensorSlot:
+    """A tensor's location. `offset` is in bytes from the start of the file, and `dtype` uses torch's names."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    offset: int
+    nbytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectFormat:
+    """An object's header bytes (with the length prefix), tensor locations and total size in bytes."""
+
+    header: bytes
+    slots: tuple[TensorSlot, ...]
+    size: int
+
+
+def object_format(metadata: ObjectMetadata, group: LayerGroup) -> ObjectFormat:
+    """Compute the canonical format for an object with this metadata and these layers.
+
+    Raises:
+        IdentityError: If the metadata names a different group.
+    """
+    if metadata.group != group.name:
+        raise IdentityError(f"metadata is for group {metadata.group!r}, but the layers are {group.name!r}")
+    shape = (metadata.tokens, group.kv_heads, group.head_dim)
+    tensors: list[tuple[str, str, tuple[int, ...], int]] = [
+        (TOKENS_TENSOR, "int32", (metadata.tokens,), 4 * metadata.tokens)
+    ]
+    for kind in "kv":
+        tensors += (
+            (f"{kind}.{layer}", group.dtype, shape, metadata.tokens * group.tensor_bytes_per_token)
+            for layer in group.layers
+        )
+    tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
+
+    entries: dict[str, object] = {"__metadata__": {METADATA_KEY: metadata.json}}
+    position = 0
+    for name, dtype, dims, nbytes in tensors:
+        offsets = [position, position + nbytes]
+        entries[name] = {"dtype": _stored_dtype(dtype), "shape": list(dims), "data_offsets": offsets}
+        position += nbytes
+    text = json.dumps(entries, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    header = len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+    slots: list[TensorSlot] = []
+    offset = len(header)
+    for name, dtype, dims, nbytes in tensors:
+        slots.append(TensorSlot(name, dtype, dims, offset, nbytes))
+        offset += nbytes
+    return ObjectFormat(header, tuple(slots), offset)
+
+
+def _stored_dtype(dtype: str) -> str:
+    return "I32" if dtype == "int32" else DTYPES[dtype][0]
+
+
+def read_format(data: "Buffer") -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+    """Parse and validate the header of a complete object, without reading the tensors.
+
+    Raises:
+        TruncatedObjectError: If the object is shorter than its header declares.
+        MalformedObjectError: If it is longer, or the header is not canonical.
+    """
+    view = memoryview(data).cast("B")
+    try:
+        return _read_format(view)
+    finally:
+        view.release()
+
+
+def _read_format(view: memoryview) -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+    if len(view) < _LENGTH_BYTES:
+        raise TruncatedObjectError(f"object has {len(view)} bytes, too few for a header length: fetch it again")
+    header_end = header_size(view)
+    if len(view) < header_end:
+        raise TruncatedObjectError(f"object has {len(view)} of at least {header_end} bytes: fetch it again")
+    return read_header(bytes(view[:header_end]), len(view))
+
+
+def header_size(start: "Buffer") -> int:
+    """Return the header's size, including the length prefix, given at least the object's first 8 bytes.
+
+    Raises:
+        MalformedObjectError: If the declared size is implausibly large.
+    """
+    header_end = _LENGTH_BYTES + int.from_bytes(memoryview(start)[:_LENGTH_BYTES], "little")
+    if header_end > _LENGTH_BYTES + _MAX_HEADER_BYTES:
+        raise MalformedObjectError(f"object declares a header of {header_end} bytes: not a chunk object, quarantine it")
+    return header_end
+
+
+def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+    """Like `read_format`, but given only the header bytes and the object's total size."""
+    try:
+        entries = json.loads(header[_LENGTH_BYTES:].decode("ascii"))
+        metadata = _parse_metadata(json.loads(entries["__metadata__"][METADATA_KEY]))
+        layers = sorted({int(match[1]) for match in map(_LAYER_TENSOR.fullmatch, entries) if match})
+        group = parse_group_name(metadata.group, tuple(layers))
+        expected = object_format(metadata, group)
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise MalformedObjectError(f"object's header cannot be read ({error}): quarantine it and recompute") from error
+    if header != expected.header:
+        raise MalformedObjectError(
+            "object's header is not the canonical one for its metadata: quarantine it and recompute"
+        )
+    if size < expected.size:
+        raise TruncatedObjectError(f"object has {size} of {expected.size} bytes: fetch it again")
+    if size > expected.size:
+        raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: quarantine it")
+    return metadata, group, expected
+
+
+def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:
+    """Check the version and types. The caller's comparison with the canonical header catches extra keys."""
+    if values["v"] != OBJECT_VERSION:
+        raise IdentityError(f"version {values['v']!r} is unsupported; this release reads {OBJECT_VERSION}")
+    text = {name: values[name] for name in ("fingerprint", "parent", "hash", "owner", "group")}
+    start, end = values["start"], values["end"]
+    if not all(isinstance(value, str) for value in text.values()) or type(start) is not int or type(end) is not int:
+        raise IdentityError(f"metadata has a value of the wrong type: {values!r}")
+    return ObjectMetadata(**{name: str(value) for name, value in text.items()}, start=start, end=end)

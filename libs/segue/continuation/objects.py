@@ -1,0 +1,282 @@
+"""Encode KV cache tensors as a stored object, and open and verify one, without copying the tensors.
+
+Opening checks the header, the object's identity, the content hash and the token ids. Comparing token ids directly
+protects against hash collisions as well. A failed check raises an `ObjectError`, and the bytes must not be used.
+
+numpy has no bfloat16, so bfloat16 tensors are passed and returned as uint16 arrays of their raw bits.
+`object_format` describes the file layout.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+import numpy as np
+import numpy.typing as npt
+
+from segue.continuation.chain import node_hash
+from segue.continuation.errors import (
+    ContentMismatchError,
+    IdentityError,
+    MalformedObjectError,
+    SwappedObjectError,
+    TokenMismatchError,
+)
+from segue.continuation.hashing import Tokens, content_id, pack_tokens
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import LayerGroup
+from segue.continuation.object_format import (
+    TOKENS_TENSOR,
+    ObjectFormat,
+    ObjectMetadata,
+    TensorSlot,
+    object_format,
+    read_format,
+)
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+_NUMPY_DTYPES = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2", "int32": "<i4"}
+# Accepted buffer format codes per dtype. Integer codes carry raw bits, for array libraries that lack the dtype.
+_ACCEPTED_FORMATS = {"float32": "fBb", "float16": "eBbHh", "bfloat16": "BbHh"}
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedObject:
+    """An object that is ready to be written as the concatenation of `parts`.
+
+    The parts reference the caller's tensors, which must not change until the write has finished.
+    """
+
+    metadata: ObjectMetadata
+    parts: tuple[memoryview, ...]
+    size: int
+    content_id: str
+
+    @property
+    def key(self) -> ObjectKey:
+        """The object's key in every storage tier."""
+        return object_key(self.metadata, self.content_id)
+
+    def to_bytes(self) -> bytes:
+        """Return a contiguous copy of the object."""
+        return b"".join(self.parts)
+
+
+def object_key(metadata: ObjectMetadata, content: str) -> ObjectKey:
+    """The key of the object with this metadata and content id."""
+    return ObjectKey(metadata.fingerprint, metadata.owner, metadata.hash, metadata.group, content)
+
+
+def encode_object(
+    metadata: ObjectMetadata,
+    group: LayerGroup,
+    tokens: Tokens,
+    keys: "Mapping[int, Buffer]",
+    values: "Mapping[int, Buffer]",
+) -> EncodedObject:
+    """Encode the KV cache of one chunk or tail for one layer group.
+
+    Args:
+        metadata: The object's identity.
+        group: The layers and tensor shape.
+        tokens: The token ids at positions [metadata.start, metadata.end).
+        keys: For each layer index, a C-contiguous little-endian buffer of [tokens, kv_heads, head_dim] in the group's
+            dtype. Raw bytes of the same size are accepted, as are 16-bit integers for the 16-bit dtypes.
+        values: The value tensors, in the same form as `keys`.
+
+    Raises:
+        IdentityError: If the tensors do not match the group, or the tokens do not produce `metadata.hash`.
+    """
+    file_format = object_format(metadata, group)
+    chunk_hash = node_hash(metadata.parent, tokens)
+    if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
+        raise IdentityError(
+            f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
+        )
+    if set(keys) != set(group.layers) or set(values) != set(group.layers):
+        raise IdentityError(f"tensors for layers {sorted(keys)} and {sorted(values)}: {group.name} has {group.layers}")
+    parts = [memoryview(file_format.header)]
+    for slot in file_format.slots:
+        if slot.name == TOKENS_TENSOR:
+            parts.append(memoryview(pack_tokens(tokens)))
+        else:
+            source = keys if slot.name[0] == "k" else values
+            parts.append(_raw_bytes(source[int(slot.name[2:])], slot))
+    return EncodedObject(metadata, tuple(parts), file_format.size, content_id(*parts))
+
+
+def _raw_bytes(tensor: "Buffer", slot: TensorSlot) -> memoryview:
+    view = memoryview(tensor)
+    if (
+        not view.c_contiguous
+        or view.nbytes != slot.nbytes
+        or view.format.lstrip("@<") not in _ACCEPTED_FORMATS[slot.dtype]
+    ):
+        raise IdentityError(
+            f"{slot.name} is {view.nbytes} bytes of format {view.format!r}, C-contiguous: {view.c_contiguous}; "
+            f"expected {slot.nbytes} contiguous bytes of {slot.dtype} {list(slot.shape)}"
+        )
+    # memoryview.cast would fail here, because it supports only native formats.
+    return np.frombuffer(view, np.uint8).data
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectView:
+    """Zero-copy access to an object's tensors. The underlying buffer must stay open and unchanged until `release`."""
+
+    metadata: ObjectMetadata
+    group: LayerGroup
+    format: ObjectFormat
+    data: memoryview
+    _slots: Mapping[str, TensorSlot] = field(repr=False)
+
+    def slot(self, name: str) -> TensorSlot:
+        """Return the location of `k.<layer>`, `v.<layer>` or `tokens`. Other names raise `KeyError`."""
+        return self._slots[name]
+
+    def raw(self, name: str) -> memoryview:
+        """Return a view of a tensor's bytes."""
+        slot = self._slots[name]
+        return self.data[slot.offset : slot.offset + slot.nbytes]
+
+    def array(self, name: str) -> npt.NDArray[np.generic]:
+        """Return a tensor as a numpy array that shares the buffer."""
+        slot = self._slots[name]
+        count = int(np.prod(slot.shape))
+        return np.frombuffer(self.data, _NUMPY_DTYPES[slot.dtype], count, slot.offset).reshape(slot.shape)
+
+    def token_ids(self) -> npt.NDArray[np.int32]:
+        """Return a copy of the token ids, as int32 [tokens]."""
+        return self.array(TOKENS_TENSOR).astype(np.int32)
+
+    def content_id(self) -> str:
+        """Hash the whole object with BLAKE3."""
+        return content_id(self.data)
+
+    def release(self) -> None:
+        """Release the view. Arrays taken from it stay valid and keep an underlying mmap from closing."""
+        self.data.release()
+
+    def __enter__(self) -> "ObjectView":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.release()
+
+
+def view_object(data: "Buffer") -> ObjectView:
+    """Open an object and validate only its header. Use this for inspection or for bytes that are already verified.
+
+    Raises:
+        ObjectError: If the object is truncated or malformed.
+    """
+    metadata, group, file_format = read_format(data)
+    slots = {slot.name: slot for slot in file_format.slots}
+    return ObjectView(metadata, group, file_format, memoryview(data).cast("B"), slots)
+
+
+def open_object(
+    data: "Buffer", *, metadata: ObjectMetadata, group: LayerGroup, content: str, tokens: Tokens
+) -> ObjectView:
+    """Open an object and fully verify it for a restore.
+
+    Args:
+        data: The whole object.
+        metadata: The expected identity.
+        group: The expected layers and tensor shape.
+        content: The expected content id.
+        tokens: The prompt's token ids at positions [metadata.start, metadata.end).
+
+    Raises:
+        TruncatedObjectError: If bytes are missing at the end.
+        SwappedObjectError: If it is a valid object with a different identity.
+        ContentMismatchError: If the bytes differ in any other way.
+        TokenMismatchError: If the content id matches but the token ids differ from the prompt's.
+        MalformedObjectError: If the content id matches but the object was not written in canonical form.
+    """
+    view = _view_or_mismatch(data, content)
+    try:
+        _check_metadata(view.metadata, metadata)
+        if view.group != group:
+            raise SwappedObjectError(
+                f"object {metadata.hash} holds layers {view.group.layers}, the model has {group.layers}: "
+                "quarantine it and recompute"
+            )
+        _check_content(view, content)
+        if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
+            raise TokenMismatchError(
+                f"object {metadata.hash} does not match the prompt's token ids in [{metadata.start}, {metadata.end}): "
+                "quarantine it and recompute"
+            )
+    except BaseException:
+        view.release()
+        raise
+    return view
+
+
+def open_by_key(data: "Buffer", key: ObjectKey) -> ObjectView:
+    """Open an object and verify it against its key, for callers that do not have the prompt.
+
+    The stored token ids must produce the chunk hash in the key.
+
+    Raises:
+        ObjectError: In the same cases as `open_object`.
+    """
+    view = _view_or_mismatch(data, key.content_id)
+    try:
+        actual = view.metadata
+        for name in ("fingerprint", "owner", "hash", "group"):
+            _check_equal(name, getattr(actual, name), getattr(key, name))
+        _check_content(view, key.content_id)
+        _check_chunk_hash(view)
+    except BaseException:
+        view.release()
+        raise
+    return view
+
+
+def _check_chunk_hash(view: ObjectView) -> None:
+    try:
+        chunk_hash = node_hash(view.metadata.parent, view.token_ids())
+    except IdentityError as error:
+        raise TokenMismatchError(f"object {view.metadata.hash}: {error}; quarantine it and recompute") from error
+    if chunk_hash != view.metadata.hash:
+        raise TokenMismatchError(
+            f"object {view.metadata.hash} holds tokens that hash to {chunk_hash}: quarantine it and recompute"
+        )
+
+
+def _view_or_mismatch(data: "Buffer", content: str) -> ObjectView:
+    """Open a view. On a malformed header, use the content id to distinguish corruption from a faulty writer."""
+    try:
+        return view_object(data)
+    except MalformedObjectError as error:
+        actual = content_id(data)
+        if actual != content:
+            raise _content_mismatch(actual, content) from error
+        raise
+
+
+def _check_content(view: ObjectView, content: str) -> None:
+    actual = view.content_id()
+    if actual != content:
+        raise _content_mismatch(actual, content)
+
+
+def _content_mismatch(actual: str, expected: str) -> ContentMismatchError:
+    return ContentMismatchError(f"object's content id is {actual}, expected {expected}: quarantine it and recompute")
+
+
+def _check_metadata(actual: ObjectMetadata, expected: ObjectMetadata) -> None:
+    for name in ("fingerprint", "owner", "parent", "hash", "group", "start", "end"):
+        _check_equal(name, getattr(actual, name), getattr(expected, name))
+
+
+def _check_equal(name: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise SwappedObjectError(f"object's {name} is {actual}, expected {expected}: quarantine it and recompute")

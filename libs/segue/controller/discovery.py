@@ -1,0 +1,304 @@
+"""The router's registry of live worker processes, built from tunnel events and heartbeats. It does no I/O.
+
+A worker process is identified by (worker id, epoch). The router may have several tunnels (long-lived streams) to one
+process and elects one of them to carry the heartbeats. The registry applies these rules:
+
+- A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
+  higher sequence number than the previous heartbeat.
+- Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
+- Heartbeats report cached prefixes incrementally. After a sequence gap or an election, the registry requests a snapshot
+  and ignores incremental changes until it arrives.
+- A process becomes unavailable when its last tunnel closes, its heartbeats time out, or a newer epoch appears.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from enum import Enum
+
+from segue.controller.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
+from segue.controller.protocol import Heartbeat
+
+
+class Loss(Enum):
+    """Why a worker process became unavailable. PROCESS and SILENCE count as crashes for its requests."""
+
+    PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
+    SILENCE = "silence"  # Its heartbeats timed out.
+    RETIRED = "retired"  # Its last tunnel was closed gracefully, for example after a drain.
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerUnavailable:
+    """A worker process is no longer reachable. The interpreter passes this on to the router machine."""
+
+    worker: str
+    epoch: int
+    loss: Loss
+
+
+@dataclass(frozen=True, slots=True)
+class Elect:
+    """Send `ElectTunnel(term)` on this tunnel."""
+
+    tunnel: int
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class AskSnapshot:
+    """Send `SnapshotRequest` on this tunnel."""
+
+    tunnel: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatAccepted:
+    """Update the routing state with this heartbeat.
+
+    Attributes:
+        reset: Discard the worker's known prefixes first.
+        apply_resident: Apply the heartbeat's prefix changes. False while a snapshot is outstanding.
+    """
+
+    heartbeat: Heartbeat
+    reset: bool
+    apply_resident: bool
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerRemoved:
+    """Remove this worker process and its cached prefixes from the routing state."""
+
+    worker: str
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class RoutesEnded:
+    """A tunnel closed but its worker remains available. Feed `RouteDropped` for each assignment on the tunnel."""
+
+    tunnel: int
+
+
+DiscoveryEffect = Elect | AskSnapshot | HeartbeatAccepted | WorkerRemoved | RoutesEnded | WorkerUnavailable
+
+
+class Rejection(Enum):
+    """Reasons why the registry ignores a heartbeat or tunnel event."""
+
+    UNKNOWN_TUNNEL = "unknown-tunnel"
+    OTHER_WORKER = "other-worker"
+    OLD_EPOCH = "old-epoch"
+    OLD_SEQUENCE = "old-sequence"
+    UNKNOWN_VERSION = "unknown-version"
+    KNOWN_TUNNEL = "known-tunnel"
+
+
+@dataclass(slots=True)
+class WorkerRecord:
+    """The tunnels and the latest heartbeat of one worker process."""
+
+    worker: str
+    epoch: int
+    tunnels: list[int]  # in the order they opened
+    elected: int | None = None  # The tunnel that carries the heartbeats.
+    sequence: int = 0
+    last_heartbeat_ms: float = 0.0
+    heartbeat: Heartbeat | None = None
+    awaiting_snapshot: bool = True
+    silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
+
+
+class Registry:
+    """Tracks the newest process of each worker. Each event method returns effects for the caller to apply.
+
+    Times are milliseconds on the caller's monotonic clock. The caller assigns tunnel ids and never reuses them.
+    """
+
+    def __init__(self, knobs: DiscoveryKnobs = DISCOVERY_KNOBS) -> None:
+        self.knobs = knobs
+        self.rejected: Counter[Rejection] = Counter()
+        self._workers: dict[str, WorkerRecord] = {}
+        self._tunnels: dict[int, tuple[str, int]] = {}  # Tunnel id -> (worker, epoch); the epoch is 0 until known.
+        self._newest_epochs: dict[str, int] = {}  # Outlives a worker's record, so that old epochs stay rejected.
+        self._listed: set[str] = set()
+        self._last_term = 0
+        self._last_tick_ms: float | None = None
+
+    # --- Queries ---
+
+    def record(self, worker: str) -> WorkerRecord | None:
+        """Return the record of the worker's newest process, or None if it has no open tunnel."""
+        return self._workers.get(worker)
+
+    def records(self) -> tuple[WorkerRecord, ...]:
+        """Return all records, sorted by worker id."""
+        return tuple(self._workers[name] for name in sorted(self._workers))
+
+    def listed(self, worker: str) -> bool:
+        """Return whether the worker is in the catalog's endpoint map. This is used only for status output."""
+        return worker in self._listed
+
+    def tunnel_to(self, worker: str, epoch: int) -> int | None:
+        """Return the elected tunnel to a process, else its oldest tunnel, else None."""
+        record = self._workers.get(worker)
+        if record is None or record.epoch != epoch or not record.tunnels:
+            return None
+        return record.elected if record.elected is not None else record.tunnels[0]
+
+    # --- Events ---
+
+    def set_listed(self, workers: frozenset[str]) -> None:
+        """Record which workers are in the catalog's endpoint map."""
+        self._listed = set(workers)
+
+    def tunnel_opened(self, tunnel: int, worker: str, now_ms: float, epoch: int = 0) -> list[DiscoveryEffect]:
+        """Register a new tunnel. `epoch` comes from the endpoint map; 0 leaves it to the first heartbeat."""
+        if tunnel in self._tunnels:
+            self.rejected[Rejection.KNOWN_TUNNEL] += 1
+            return []
+        record = self._workers.get(worker)
+        if 0 < epoch < self._newest_epochs.get(worker, 0):
+            # The endpoint map was out of date. Remember the tunnel, but do not attach it to the current process.
+            self._tunnels[tunnel] = (worker, epoch)
+            self.rejected[Rejection.OLD_EPOCH] += 1
+            return []
+        effects: list[DiscoveryEffect] = []
+        if epoch == 0 and record is not None:
+            epoch = record.epoch
+        if record is None or epoch > record.epoch:
+            record = self._replace_process(worker, epoch, now_ms, effects)
+        self._tunnels[tunnel] = (worker, epoch)
+        record.tunnels.append(tunnel)
+        if record.elected is None:
+            self._elect(record, effects)
+        return effects
+
+    def rebind_tunnel(self, tunnel: int, epoch: int) -> list[DiscoveryEffect]:
+        """Attach a tunnel opened under an outdated epoch to the current process, whose epoch is `epoch`."""
+        worker, old_epoch = self._tunnels.get(tunnel, ("", 0))
+        record = self._workers.get(worker)
+        if record is None or record.epoch != epoch or old_epoch >= epoch or tunnel in record.tunnels:
+            return []
+        self._tunnels[tunnel] = (worker, epoch)
+        record.tunnels.append(tunnel)
+        effects: list[DiscoveryEffect] = []
+        if record.elected is None:
+            self._elect(record, effects)
+        return effects
+
+    def tunnel_closed(self, tunnel: int, now_ms: float, orderly: bool = False) -> list[DiscoveryEffect]:
+        """Remove a tunnel. `orderly` distinguishes a graceful close from a broken connection."""
+        process = self._tunnels.pop(tunnel, None)
+        if process is None:
+            self.rejected[Rejection.UNKNOWN_TUNNEL] += 1
+            return []
+        worker, epoch = process
+        record = self._workers.get(worker)
+        if record is None or record.epoch != epoch or tunnel not in record.tunnels:
+            self.rejected[Rejection.OLD_EPOCH] += 1
+            return [RoutesEnded(tunnel)]
+        record.tunnels.remove(tunnel)
+        if not record.tunnels:
+            del self._workers[worker]
+            loss = Loss.RETIRED if orderly else Loss.PROCESS
+            return [WorkerRemoved(worker, epoch), WorkerUnavailable(worker, epoch, loss)]
+        effects: list[DiscoveryEffect] = [RoutesEnded(tunnel)]
+        if record.elected == tunnel:
+            self._elect(record, effects)
+        return effects
+
+    def heartbeat_received(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
+        """Accept or reject a heartbeat that arrived on `tunnel`."""
+        process = self._tunnels.get(tunnel)
+        rejection = self._rejection(process, heartbeat)
+        if rejection is not None or process is None:
+            self.rejected[rejection or Rejection.UNKNOWN_TUNNEL] += 1
+            return []
+        effects: list[DiscoveryEffect] = []
+        record = self._workers.get(heartbeat.worker)
+        if record is None or heartbeat.epoch > record.epoch:
+            # The worker restarted after the endpoint map was read.
+            if record is not None and tunnel in record.tunnels:
+                record.tunnels.remove(tunnel)
+            record = self._replace_process(heartbeat.worker, heartbeat.epoch, now_ms, effects)
+        if tunnel not in record.tunnels:
+            self._tunnels[tunnel] = (heartbeat.worker, heartbeat.epoch)
+            record.tunnels.append(tunnel)
+        if record.elected is None:
+            self._elect(record, effects)
+        gap = heartbeat.sequence != record.sequence + 1
+        reset = heartbeat.snapshot or gap
+        if heartbeat.snapshot:
+            record.awaiting_snapshot = False
+        elif gap or record.awaiting_snapshot:
+            record.awaiting_snapshot = True
+            effects.append(AskSnapshot(tunnel))
+        record.sequence = heartbeat.sequence
+        record.last_heartbeat_ms, record.silent = now_ms, False
+        record.heartbeat = heartbeat
+        effects.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
+        return effects
+
+    def tick(self, now_ms: float) -> list[DiscoveryEffect]:
+        """Expire workers whose heartbeats have timed out. Call this at least once per heartbeat interval.
+
+        A longer gap between calls means that the router itself was paused and has unread heartbeats, so the excess does
+        not count towards the timeout.
+        """
+        effects: list[DiscoveryEffect] = []
+        paused_ms = 0.0 if self._last_tick_ms is None else now_ms - self._last_tick_ms - self.knobs.heartbeat_ms
+        self._last_tick_ms = now_ms
+        if paused_ms > 0:
+            for record in self._workers.values():
+                record.last_heartbeat_ms = min(now_ms, record.last_heartbeat_ms + paused_ms)
+        for name in sorted(self._workers):
+            record = self._workers[name]
+            if not record.silent and now_ms - record.last_heartbeat_ms >= self.knobs.expiry_ms:
+                # Keep the tunnels, so that the worker can recover by sending heartbeats again.
+                record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
+                effects += [WorkerRemoved(name, record.epoch), WorkerUnavailable(name, record.epoch, Loss.SILENCE)]
+        return effects
+
+    # --- Helpers ---
+
+    def _rejection(self, process: tuple[str, int] | None, heartbeat: Heartbeat) -> Rejection | None:
+        if process is None:
+            return Rejection.UNKNOWN_TUNNEL
+        if heartbeat.version != 1:
+            return Rejection.UNKNOWN_VERSION
+        worker, epoch = process
+        if heartbeat.worker != worker:
+            return Rejection.OTHER_WORKER
+        record = self._workers.get(worker)
+        if heartbeat.epoch < max(self._newest_epochs.get(worker, 0), epoch):
+            return Rejection.OLD_EPOCH
+        if record is not None and heartbeat.epoch == record.epoch and heartbeat.sequence <= record.sequence:
+            return Rejection.OLD_SEQUENCE
+        return None
+
+    def _replace_process(self, worker: str, epoch: int, now_ms: float, effects: list[DiscoveryEffect]) -> WorkerRecord:
+        """Create the record of a new process and report the worker's previous process as lost."""
+        old = self._workers.get(worker)
+        self._newest_epochs[worker] = max(epoch, self._newest_epochs.pop(worker, 0))
+        if len(self._newest_epochs) > self.knobs.workers_remembered:
+            del self._newest_epochs[next(iter(self._newest_epochs))]
+        if old is not None and old.epoch > 0:
+            effects += [WorkerRemoved(worker, old.epoch), WorkerUnavailable(worker, old.epoch, Loss.PROCESS)]
+        record = WorkerRecord(worker, epoch, [], last_heartbeat_ms=now_ms)
+        if old is not None and old.epoch == 0:
+            # These tunnels were opened before the epoch was known, and they lead to this process.
+            record.tunnels, record.elected = old.tunnels, old.elected
+            for tunnel in old.tunnels:
+                self._tunnels[tunnel] = (worker, epoch)
+        self._workers[worker] = record
+        return record
+
+    def _elect(self, record: WorkerRecord, effects: list[DiscoveryEffect]) -> None:
+        """Move the heartbeats to the oldest tunnel and request a snapshot."""
+        self._last_term += 1
+        record.elected = record.tunnels[0]
+        record.awaiting_snapshot = True
+        effects += [Elect(record.elected, self._last_term), AskSnapshot(record.elected)]

@@ -1,0 +1,575 @@
+"""Immutable messages exchanged between ingress, router and worker.
+
+The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field, and the protos document every field.
+To add a field, add it in both places; `wire.convert` then converts it.
+
+Durations are in milliseconds, tokens are token ids, and hashes are lowercase hex. An epoch identifies one process of a
+worker and increases at each restart. A fingerprint identifies a model variant with a compatible KV cache.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from segue.controller.catalog_facts import ChunkEntry
+
+MAX_PROMPT_LOGPROBS = 1 << 19
+"""Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
+
+
+class Tier(IntEnum):
+    """The location of a prefix's KV cache, cheapest first.
+
+    INFLIGHT means that the worker is prefilling the prefix now. NONE means that the prefix must be computed.
+    """
+
+    UNSPECIFIED = 0
+    GPU = 1
+    INFLIGHT = 2
+    RAM = 3
+    SSD = 4
+    PEER = 5
+    OBJECT = 6
+    NONE = 7
+
+    __hash__ = int.__hash__  # Faster than Enum.__hash__; routing uses tiers as keys on its hot path.
+
+
+class FinishReason(IntEnum):
+    """Why a generation ended."""
+
+    UNSPECIFIED = 0
+    STOP = 1
+    LENGTH = 2
+
+
+class DeclineReason(IntEnum):
+    """Why a worker declined an offer."""
+
+    UNSPECIFIED = 0
+    WRONG_EPOCH = 1
+    MODEL_NOT_LOADED = 2
+    CONTEXT_EXCEEDED = 3
+    INSUFFICIENT_PAGES = 4
+    QUEUE_FULL = 5
+    QUEUE_LONGER = 6
+    DRAINING = 7
+    DUPLICATE = 8
+    DEADLINE_PASSED = 9
+    PREFIX_GONE = 10
+
+
+class ResultStatus(IntEnum):
+    """How an assignment ended."""
+
+    UNSPECIFIED = 0
+    COMPLETED = 1
+    CANCELLED = 2
+    FAILED = 3
+    INVALID = 4
+
+
+class StatusCode(IntEnum):
+    """The gRPC status codes (google.rpc.Code) with which the router can fail a request."""
+
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    OUT_OF_RANGE = 11
+    INTERNAL = 13
+    UNAVAILABLE = 14
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """Sampling parameters. Zero disables a parameter. Ingress always sets `seed`, so a resume is reproducible."""
+
+    temperature: float = 0.0
+    top_p: float = 0.0
+    top_k: int = 0
+    min_p: float = 0.0
+    repetition_penalty: float = 0.0
+    presence_penalty: float = 0.0
+    frequency_penalty: float = 0.0
+    logit_bias: tuple[tuple[int, float], ...] = ()  # ascending by token id
+    logprobs: int = 0  # 1 for the chosen token, plus the number of alternatives
+    grammar: str = ""
+    seed: int = 0
+    min_tokens: int = 0
+    prompt_logprobs: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TraceContext:
+    """W3C trace context. `traceparent` is empty if the request is not traced."""
+
+    traceparent: str = ""
+    tracestate: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationRequest:
+    """A tokenized request for one completion.
+
+    `tokens[:output_start]` is the prompt. When a stream is resumed on another worker, the tokens generated so far are
+    appended to `tokens`, and `max_new_tokens` and `deadline_ms` are reduced.
+    """
+
+    request_id: str
+    model: str
+    tokens: tuple[int, ...]
+    output_start: int
+    max_new_tokens: int
+    tenant: str = "default"
+    tenant_salt: str = field(default="", repr=False)  # hex; never logged
+    sampling: Sampling = Sampling()
+    stop_token_ids: tuple[int, ...] = ()
+    choice_index: int = 0
+    deadline_ms: int = 0  # Time remaining; 0 selects the router's default.
+    priority: int = 0
+    trace: TraceContext = TraceContext()
+    preferred_worker: str = ""
+
+    @property
+    def resumed(self) -> bool:
+        """Whether the input ends with the output of earlier attempts."""
+        return len(self.tokens) > self.output_start
+
+    @property
+    def scores_prompt(self) -> bool:
+        """Whether this attempt reports prompt logprobs, for which it must compute every token."""
+        return self.sampling.prompt_logprobs > 0 and not self.resumed
+
+    @property
+    def processed(self) -> int:
+        """The longest prefix that can come from the cache. The last token must be run to obtain its logits."""
+        return 0 if self.scores_prompt else len(self.tokens) - 1
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class AssignmentId:
+    """Identifies one attempt to run a request on a worker. Attempt numbers start at 1 and increase."""
+
+    request_id: str
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class TierTokens:
+    """Tokens restored from one tier and the bytes read for them."""
+
+    tier: Tier
+    tokens: int
+    bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """Cumulative token counts, for one attempt in a `Delta` and for the whole request in a delivery.
+
+    `prompt_tokens` is the original prompt length in every attempt. In the first attempt that delivers tokens, it equals
+    `cached_tokens + computed_tokens`.
+    """
+
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    restored_tokens: int = 0
+    computed_tokens: int = 0
+    generated_tokens: int = 0
+    restored_by_tier: tuple[TierTokens, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Timings:
+    """Measured durations of the phases of one attempt. A phase that did not occur is 0."""
+
+    queue_ms: float = 0.0
+    restore_ms: float = 0.0
+    prefill_ms: float = 0.0
+    first_token_ms: float = 0.0
+    ttft_ms: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class TokenLogprobs:
+    """Log probabilities of a sampled token and of its alternatives, most likely first."""
+
+    logprob: float
+    top_ids: tuple[int, ...] = ()
+    top_logprobs: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PromptLogprobs:
+    """Log probabilities of every prompt token but the first. `top_*` are flattened `[tokens, alternatives]` arrays."""
+
+    logprobs: tuple[float, ...] = ()
+    top_ids: tuple[int, ...] = ()
+    top_logprobs: tuple[float, ...] = ()
+
+
+NO_PROMPT_LOGPROBS = PromptLogprobs()
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A routing option: a worker, the cached prefix it would start from, and the predicted costs."""
+
+    worker: str
+    epoch: int
+    fingerprint: str
+    tier: Tier
+    cached_tokens: int = 0
+    cached_bytes: int = 0
+    queue_ms: float = 0.0
+    load_ms: float = 0.0
+    restore_ms: float = 0.0
+    compute_tokens: int = 0
+    prefill_ms_per_token: float = 0.0
+    first_token_ms: float = 0.0
+    ttft_ms: float = 0.0
+    correction: float = 1.0
+    page_tokens: int = 0
+    free_pages: int = 0
+    evictable_pages: int = 0
+    needed_pages: int = 0
+    max_context: int = 0
+    prefix_hash: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RankedCandidate:
+    """A candidate with the additional data needed to build an offer.
+
+    Attributes:
+        chain: The chunks the worker would restore, starting with the first one that is not on its device.
+    """
+
+    candidate: Candidate
+    chain: tuple[ChunkEntry, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Pruned:
+    """The number of candidates that routing rejected for one reason, such as `context` or `draining`."""
+
+    reason: str
+    count: int
+
+
+# --- router <-> worker ---
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """Asks one worker process to run a request, restoring `chain` first. The worker may decline."""
+
+    assignment: AssignmentId
+    epoch: int
+    request: GenerationRequest
+    fingerprint: str
+    candidate: Candidate
+    chain: tuple[ChunkEntry, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel:
+    """Tells a worker to stop one assignment. Other attempts of the same request are unaffected."""
+
+    assignment: AssignmentId
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class Pages:
+    """KV cache pages of one layer group by state: free + reserved + loading + resident + evicting = total."""
+
+    total: int = 0
+    free: int = 0
+    reserved: int = 0
+    loading: int = 0
+    resident: int = 0
+    evicting: int = 0
+    evictable: int = 0  # the part of resident that could be evicted now
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A worker's queue time, its assignment counts, and the page counts of its largest layer group."""
+
+    queue_ms: float = 0.0
+    active: int = 0
+    decoding: int = 0
+    waiting: int = 0
+    pages: Pages = Pages()
+
+
+@dataclass(frozen=True, slots=True)
+class OfferReply:
+    """A worker's answer to an offer. An acceptance means that KV cache capacity is already reserved."""
+
+    assignment: AssignmentId
+    epoch: int
+    accepted: bool
+    reason: DeclineReason = DeclineReason.UNSPECIFIED
+    detail: str = ""
+    load: Load = Load()
+
+
+@dataclass(frozen=True, slots=True)
+class Delta:
+    """Newly generated tokens. `index` is the position of the first one in the request's output, across attempts."""
+
+    assignment: AssignmentId
+    epoch: int
+    index: int
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    usage: Usage = Usage()
+    timings: Timings = Timings()  # Set only in the attempt's first delta.
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """A worker's final message for an assignment."""
+
+    assignment: AssignmentId
+    epoch: int
+    status: ResultStatus
+    finish_reason: FinishReason = FinishReason.UNSPECIFIED
+    error: str = ""
+    usage: Usage = Usage()
+    timings: Timings = Timings()
+    heartbeat: int = 0  # Sequence number of the last heartbeat sent to this router before the result, or 0.
+
+
+@dataclass(frozen=True, slots=True)
+class Resident:
+    """A prefix of `end` tokens that a worker has on its device (GPU), in host memory (RAM) or in prefill."""
+
+    hash: str
+    end: int
+    tier: Tier
+    fingerprint: str
+    arrival_ms: float = 0.0  # INFLIGHT: ms until the running prefill passes the boundary
+    groups: tuple[str, ...] = ()  # RAM: layer groups held of this chunk; empty = all
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """A prefix that a worker no longer has in the given tier."""
+
+    hash: str
+    tier: Tier
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillCost:
+    """Measured ms per token of prefill at a context of at most `up_to_tokens`."""
+
+    up_to_tokens: int
+    ms_per_token: float
+
+
+@dataclass(frozen=True, slots=True)
+class DecodeCost:
+    """Measured duration of one decode step at a batch size of `lanes`."""
+
+    lanes: int
+    step_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class TierCost:
+    """Measured cost of reading from a tier. For GPU it is the cost of the host-to-device copy.
+
+    `break_even_tokens` is the prefix length above which restoring beats prefill, or 0 if it was not measured.
+    """
+
+    tier: Tier
+    latency_ms: float
+    bytes_per_ms: float
+    break_even_tokens: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """A worker's periodic report of its load, measured costs and cached prefixes.
+
+    `resident` and `gone` are changes since the previous heartbeat, unless `snapshot` is set. `sequence` counts from 1
+    for each router, so that the router can detect a missed change.
+    """
+
+    worker: str
+    epoch: int
+    sequence: int
+    version: int = 1
+    node: str = ""
+    draining: bool = False
+    load: Load = Load()
+    lanes: int = 0
+    page_tokens: int = 0
+    max_context: int = 0
+    models: tuple[str, ...] = ()
+    prefill: tuple[PrefillCost, ...] = ()
+    decode: tuple[DecodeCost, ...] = ()
+    tiers: tuple[TierCost, ...] = ()
+    resident: tuple[Resident, ...] = ()
+    gone: tuple[Gone, ...] = ()
+    snapshot: bool = False
+    bytes_per_token: int = 0
+    max_num_batched_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotRequest:
+    """Asks a worker to list all its cached prefixes in the next heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class ElectTunnel:
+    """Tells a worker to send this router's heartbeats on this tunnel. The highest `term` wins."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownMessage:
+    """The raw bytes of a message type that this version does not know, such as one from a newer peer."""
+
+    data: bytes
+
+
+TunnelValue = Offer | Cancel | OfferReply | Delta | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
+
+
+# --- ingress <-> router ---
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A request that ingress sends to a router.
+
+    Attributes:
+        delivered: Tokens at the end of `request.tokens` that the client already received.
+        fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
+        last_attempt: The attempt number after which numbering continues.
+        sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
+    """
+
+    request: GenerationRequest
+    delivered: int = 0
+    fingerprint: str = ""
+    last_attempt: int = 0
+    sliced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CancelRequest:
+    """Asks a router to cancel a request."""
+
+    request_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptReport:
+    """The cost of one attempt up to its first token. Its input is the prompt plus `resumed_at` output tokens."""
+
+    attempt: int
+    worker: str
+    epoch: int
+    resumed_at: int
+    tier: Tier
+    usage: Usage
+    timings: Timings
+    predicted_ttft_ms: float
+    ttft_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class TokensDelivery:
+    """New tokens for the client. `index` is the position of the first one in the request's output."""
+
+    request_id: str
+    index: int
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    usage: Usage = Usage()
+    fingerprint: str = ""
+    started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """How a request was served.
+
+    `worker` and `epoch` describe the last attempt, and `workers` lists the workers that produced tokens. The tier,
+    timings and prediction describe the first attempt that produced tokens.
+    """
+
+    worker: str = ""
+    workers: tuple[str, ...] = ()
+    epoch: int = 0
+    attempts: int = 0
+    tier: Tier = Tier.UNSPECIFIED
+    timings: Timings = Timings()
+    predicted_ttft_ms: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class CompletedDelivery:
+    """The final delivery of a request that finished normally."""
+
+    request_id: str
+    finish_reason: FinishReason
+    usage: Usage = Usage()
+    served: Served = Served()
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorDelivery:
+    """The final delivery of a failed request. `message` never contains tenant data."""
+
+    request_id: str
+    code: StatusCode
+    message: str
+    retry_after_ms: int = 0
+    usage: Usage = Usage()
+    served: Served = Served()
+
+
+@dataclass(frozen=True, slots=True)
+class CancelledDelivery:
+    """The final delivery of a cancelled request."""
+
+    request_id: str
+    usage: Usage = Usage()
+    served: Served = Served()
+
+
+Delivery = TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDelivery
+AttachValue = Submission | CancelRequest | Delivery | UnknownMessage
+
+Process = tuple[str, int]
+"""A worker process, identified by worker id and epoch."""
+
+
+def pages_needed(tokens: int, max_new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
+    """Return the number of new pages that a request needs for its input and its maximum output.
+
+    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing.
+
+    Raises:
+        ValueError: If `page_tokens` is less than 1 or a token count is negative.
+    """
+    if page_tokens < 1 or min(tokens, max_new_tokens, resident_tokens) < 0:
+        raise ValueError(f"page_tokens {page_tokens} must be at least 1 and token counts not negative")
+    total = -(-(tokens + max_new_tokens) // page_tokens)
+    # A partly filled last page is not subtracted, because it is copied before it is written.
+    return max(0, total - resident_tokens // page_tokens)

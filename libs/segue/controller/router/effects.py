@@ -1,0 +1,189 @@
+"""Outputs of `RouterMachine`, and the decision records they carry. The interpreter applies them in order.
+
+The *interpreter* does the machine's I/O (`segue_router.interpreter`). An *origin* is its id for one submission of
+a request. An *offer* asks a worker to run one attempt, and the worker may decline it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.protocol import (
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    Delivery,
+    GenerationRequest,
+    Offer,
+    Pruned,
+    RankedCandidate,
+    Timings,
+    Usage,
+)
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, TieBreak
+
+
+class TimerKind(Enum):
+    """Selects the event that the interpreter feeds when a timer fires."""
+
+    OFFER = "offer"  # OfferTimedOut(AssignmentId(request_id, number))
+    DEADLINE = "deadline"  # DeadlineReached(request_id, origin=number)
+    HOLD = "hold"  # HoldExpired(request_id, plan_id=number)
+
+
+@dataclass(frozen=True, slots=True)
+class TimerId:
+    """Identifies a timer. `number` is the attempt (OFFER), the origin (DEADLINE) or the plan id (HOLD)."""
+
+    kind: TimerKind
+    request_id: str
+    number: int
+
+
+class Outcome(Enum):
+    """How one attempt ended, in a decision record."""
+
+    COMPLETED = "completed"
+    DECLINED = "declined"
+    TIMED_OUT = "timed-out"
+    WORKER_LOST = "worker-lost"
+    WORKER_RETIRED = "worker-retired"
+    ROUTE_DROPPED = "route-dropped"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    DEADLINE = "deadline"
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptRecord:
+    """The outcome of one attempt in a `Decision`.
+
+    Attributes:
+        choice: Index of the offered candidate in `Decision.ranked`.
+        measured_ttft_ms: Time from the offer to the first token at the router, or None if no token arrived.
+    """
+
+    attempt: int
+    choice: int
+    outcome: Outcome
+    decline: DeclineReason
+    detail: str
+    predicted_ttft_ms: float
+    measured_ttft_ms: float | None
+    usage: Usage
+    timings: Timings
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """One routing plan and the attempts made from it, as shown by `segue decisions`. It contains no tokens."""
+
+    request_id: str
+    plan_id: int
+    tenant: str
+    model: str
+    prompt_tokens: int
+    resumed_at: int  # Output tokens delivered before this plan.
+    decided_ms: float  # On the router's monotonic clock.
+    ranked: tuple[RankedCandidate, ...]
+    pruned: tuple[Pruned, ...]
+    attempts: tuple[AttemptRecord, ...]
+    avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
+    revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
+    tiebreak: TieBreak = DEFAULT_TIEBREAK
+    held_ms: float = 0.0  # Time spent waiting for another request's prefill.
+
+
+@dataclass(frozen=True, slots=True)
+class PlanRequested:
+    """Rank the workers for a request. The interpreter must always answer with `Planned`.
+
+    Attributes:
+        request: The request as the next attempt would run it, including the tokens already delivered.
+        fingerprint: The required model variant, or empty for any variant of the model.
+        avoid: Workers to rank last because they recently failed this request.
+        fresh: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
+        whole: Rank all workers, because a partial plan (only workers with the prefix on their GPU) failed.
+        held: The prefix that the request waited for, if any.
+    """
+
+    request_id: str
+    plan_id: int
+    request: GenerationRequest
+    fingerprint: str
+    avoid: tuple[str, ...]
+    fresh: bool
+    whole: bool = False
+    held: HeldPrefix | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SendOffer:
+    """Open a route to the worker and send the offer. If that cannot be done, feed `RouteDropped`."""
+
+    worker: str
+    offer: Offer
+
+
+@dataclass(frozen=True, slots=True)
+class SendCancel:
+    """Send a cancel on the assignment's route or any tunnel to that process. Drop it if there is none."""
+
+    worker: str
+    cancel: Cancel
+
+
+@dataclass(frozen=True, slots=True)
+class CloseRoute:
+    """Close the route (the stream within a tunnel) of an assignment that has ended."""
+
+    worker: str
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class SetTimer:
+    """Fire the timer's event after `after_ms`; setting it again replaces it."""
+
+    timer: TimerId
+    after_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class CancelTimer:
+    """Drop the timer if it has not fired."""
+
+    timer: TimerId
+
+
+@dataclass(frozen=True, slots=True)
+class Deliver:
+    """Send a delivery to the submitter. Each `Submitted` gets exactly one final delivery."""
+
+    origin: int
+    delivery: Delivery
+
+
+@dataclass(frozen=True, slots=True)
+class RecordDecision:
+    """Append a decision to the decision log."""
+
+    decision: Decision
+
+
+RouterEffect = (
+    PlanRequested
+    | SendOffer
+    | SendCancel
+    | CloseRoute
+    | SetTimer
+    | CancelTimer
+    | Deliver
+    | RecordDecision
+    | LoadAssumed
+    | OfferAccepted
+    | LoadReleased
+    | AttemptMeasured
+)

@@ -1,0 +1,142 @@
+"""Inputs of `RouterMachine`. The interpreter creates them from messages, timers, plans and lost connections.
+
+Any event may be late or duplicated. Each carries the ids that the machine needs to detect this and ignore it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.controller.discovery import WorkerUnavailable
+from segue.controller.protocol import (
+    AssignmentId,
+    Delta,
+    OfferReply,
+    Result,
+    Submission,
+)
+from segue.controller.routing.plan import Plan
+
+
+@dataclass(frozen=True, slots=True)
+class Submitted:
+    """A request arrived. `origin` is the interpreter's id for this submission and is echoed in each `Deliver`."""
+
+    submission: Submission
+    origin: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """The planner answered the `PlanRequested` effect with the same `request_id` and `plan_id`."""
+
+    request_id: str
+    plan_id: int
+    plan: Plan
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyReceived:
+    """A worker accepted or declined an offer."""
+
+    worker: str
+    reply: OfferReply
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaReceived:
+    """A worker sent generated tokens."""
+
+    worker: str
+    delta: Delta
+
+
+@dataclass(frozen=True, slots=True)
+class ResultReceived:
+    """A worker reported the end of an assignment."""
+
+    worker: str
+    result: Result
+
+
+@dataclass(frozen=True, slots=True)
+class RouteDropped:
+    """The assignment's route (its stream within a tunnel) closed without a result. The worker may be healthy."""
+
+    assignment: AssignmentId
+    worker: str
+    epoch: int
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OfferTimedOut:
+    """A worker did not answer an offer in time."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class HoldExpired:
+    """A request reached the time limit that plan `plan_id` set on waiting for another request's prefill."""
+
+    request_id: str
+    plan_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixesReported:
+    """A heartbeat showed that awaited prefixes can now be fetched, or are no longer being computed."""
+
+    worker: str
+    epoch: int
+    prefixes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DeadlineReached:
+    """The deadline of the submission identified by `origin` passed."""
+
+    request_id: str
+    origin: int
+
+
+@dataclass(frozen=True, slots=True)
+class RequestCancelled:
+    """The client cancelled or disconnected. An `origin` of None, from the Cancel RPC, matches any submission."""
+
+    request_id: str
+    origin: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class CapacityFreed:
+    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room."""
+
+    slots: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerConnected:
+    """A worker process sent a heartbeat with a full snapshot, as it does after every reconnect."""
+
+    worker: str
+    epoch: int
+
+
+RouterEvent = (
+    Submitted
+    | Planned
+    | ReplyReceived
+    | DeltaReceived
+    | ResultReceived
+    | WorkerUnavailable
+    | WorkerConnected
+    | RouteDropped
+    | OfferTimedOut
+    | HoldExpired
+    | PrefixesReported
+    | DeadlineReached
+    | RequestCancelled
+    | CapacityFreed
+)

@@ -1,0 +1,1009 @@
+"""The router's state machine: it assigns each request to one worker at a time and delivers each token once.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it. An *origin* is the
+number that identifies one submission, since request ids can repeat.
+
+`RouterMachine.handle` takes an event and the time, and returns effects for the interpreter to apply. It does no I/O.
+Each request moves through these phases:
+
+    PLANNING   The planner is ranking workers.
+    OFFERED    The best remaining candidate has an offer. A decline or timeout moves on to the next one.
+    ACCEPTED   The worker has reserved KV cache capacity and is restoring or prefilling.
+    STREAMING  Tokens are flowing. After a failure the request is planned again with its tokens appended (a resume).
+    WAITING    No worker has capacity, so the request is in the fair queue.
+    HELD       The best worker has too many unanswered offers, or the request's prefix is being prefilled elsewhere.
+    DONE       The final delivery is sent and the request is forgotten.
+
+An event is handled in three steps. Guards (fences) ignore it unless it concerns the active attempt of a live request.
+It is then classified as a `Trigger`, and ignored if `TABLE` has no row for it in the current phase. Finally the action
+runs, and the resulting phase is checked against the row.
+
+Under overload, freed capacity starts a wake round. Queued requests are planned in fair order, each at most once per
+round, and a request that cannot use the slot passes it on. A new request is planned at once, so that an impossible one
+fails fast, but it then queues behind the requests that already wait.
+
+Whatever workers and the network do, each submission gets:
+
+- exactly one final delivery, at its deadline at the latest;
+- consecutive tokens without gaps or repeats, from one attempt at a time;
+- all its tokens from the same model variant.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from enum import StrEnum
+
+from cachetools import LRUCache
+
+from segue.controller.discovery import Loss, WorkerUnavailable
+from segue.controller.errors import ControllerBugError
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.fences import Fence, RouterFence
+from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
+from segue.controller.protocol import (
+    MAX_PROMPT_LOGPROBS,
+    AssignmentId,
+    AttemptReport,
+    Cancel,
+    CancelledDelivery,
+    CompletedDelivery,
+    DeclineReason,
+    Delta,
+    ErrorDelivery,
+    FinishReason,
+    GenerationRequest,
+    Offer,
+    OfferReply,
+    Process,
+    Result,
+    ResultStatus,
+    StatusCode,
+    Submission,
+    TokensDelivery,
+)
+from segue.controller.router.effects import (
+    AttemptRecord,
+    CancelTimer,
+    CloseRoute,
+    Deliver,
+    Outcome,
+    PlanRequested,
+    RecordDecision,
+    RouterEffect,
+    SendCancel,
+    SendOffer,
+    SetTimer,
+    TimerId,
+    TimerKind,
+)
+from segue.controller.router.events import (
+    CapacityFreed,
+    DeadlineReached,
+    DeltaReceived,
+    HoldExpired,
+    OfferTimedOut,
+    Planned,
+    PrefixesReported,
+    ReplyReceived,
+    RequestCancelled,
+    ResultReceived,
+    RouteDropped,
+    RouterEvent,
+    Submitted,
+    WorkerConnected,
+)
+from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
+from segue.controller.router.offer_windows import OfferWindows
+from segue.controller.router.quarantine import PresumedCrash, PromptQuarantine, prompt_hash
+from segue.controller.router.state import Attempt, Phase, RequestState
+from segue.controller.routing.bursts import PrefixHolds
+from segue.controller.routing.plan import HeldPrefix, Hold, ObstacleKind
+
+
+class Trigger(StrEnum):
+    """The cause of a transition."""
+
+    PLAN_RANKED = "plan-ranked"
+    PLAN_BLOCKED = "plan-blocked"  # No worker can take the request now, but waiting may help.
+    PLAN_IMPOSSIBLE = "plan-impossible"
+    WOKEN = "woken"
+    WINDOW_OPEN = "window-open"  # The chosen worker can take another offer.
+    PREFIX_UPDATED = "prefix-updated"  # The awaited prefix is ready, or its prefill was abandoned.
+    HOLD_EXPIRED = "hold-expired"
+    REPLY_ACCEPTED = "reply-accepted"
+    REPLY_DECLINED = "reply-declined"
+    OFFER_TIMEOUT = "offer-timeout"
+    DELTA = "delta"
+    RESULT_COMPLETED = "result-completed"
+    RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
+    RESULT_FAILED = "result-failed"
+    RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
+    WORKER_LOST = "worker-lost"
+    WORKER_RETIRED = "worker-retired"
+    ROUTE_DROPPED = "route-dropped"
+    CANCELLED = "cancelled"
+    DEADLINE = "deadline"
+
+
+# After a failed attempt, the request tries the next candidate, is planned again, queues or fails.
+_RETRY_OR_END = frozenset({Phase.OFFERED, Phase.HELD, Phase.PLANNING, Phase.WAITING, Phase.DONE})
+_DONE = frozenset({Phase.DONE})
+
+# (current phase, trigger) -> the phases that may follow.
+TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
+    (Phase.PLANNING, Trigger.PLAN_RANKED): _RETRY_OR_END,
+    (Phase.PLANNING, Trigger.PLAN_BLOCKED): frozenset({Phase.WAITING, Phase.PLANNING, Phase.DONE}),
+    (Phase.PLANNING, Trigger.PLAN_IMPOSSIBLE): _DONE,
+    (Phase.WAITING, Trigger.WOKEN): frozenset({Phase.PLANNING, Phase.DONE}),
+    **{
+        (Phase.HELD, trigger): frozenset({Phase.PLANNING, Phase.DONE})
+        for trigger in (Trigger.WINDOW_OPEN, Trigger.PREFIX_UPDATED, Trigger.HOLD_EXPIRED)
+    },
+    (Phase.OFFERED, Trigger.REPLY_ACCEPTED): frozenset({Phase.ACCEPTED}),
+    (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
+    (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
+    # A delta or result that overtakes the reply implies acceptance.
+    **{
+        (phase, Trigger.DELTA): frozenset({Phase.STREAMING})
+        for phase in (Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
+    },
+    **{
+        (phase, trigger): _DONE if trigger is Trigger.RESULT_COMPLETED else _RETRY_OR_END
+        for phase in (Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
+        for trigger in (
+            Trigger.RESULT_COMPLETED,
+            Trigger.RESULT_SHORT,
+            Trigger.RESULT_FAILED,
+            Trigger.RESULT_CANCELLED,
+            Trigger.WORKER_LOST,
+            Trigger.WORKER_RETIRED,
+            Trigger.ROUTE_DROPPED,
+        )
+    },
+    **{
+        (phase, trigger): _DONE
+        for phase in (Phase.PLANNING, Phase.WAITING, Phase.HELD, Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
+        for trigger in (Trigger.CANCELLED, Trigger.DEADLINE)
+    },
+}
+
+
+# These declines indicate overload rather than a bad plan, so they do not count towards `max_attempts`.
+CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL, DeclineReason.DRAINING})
+
+# See `_loss_weight`.
+UNANSWERED_LOSS_WEIGHT = 0.5
+
+_MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
+_MAX_OFFER_TIMEOUT_FACTOR = 8
+_MAX_PRESUMED_CRASHES = 256
+
+
+class RouterMachine:
+    """Tracks all requests of one router process. It is not reentrant; see `inbox.Inbox`."""
+
+    def __init__(
+        self,
+        knobs: RouterKnobs = ROUTER_KNOBS,
+        hash_prompt: Callable[[GenerationRequest], str] = prompt_hash,
+        fence: Fence | None = None,
+    ) -> None:
+        self.knobs = knobs
+        self.fence = fence if fence is not None else Fence()
+        self._hash_prompt = hash_prompt
+        self._quarantine = PromptQuarantine(knobs.prompt_crashes, knobs.prompt_quarantine_ms, knobs.prompts_remembered)
+        self._queue = FairQueue(knobs.max_queue_size, knobs.max_queue_size_per_tenant, dict(knobs.tenant_weights))
+        self._holds = PrefixHolds()
+        self._failed_leaders: list[Process] = []  # Processes that abandoned a shared prefill during this event.
+        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, dict(knobs.tenant_weights))
+        self._requests: dict[str, RequestState] = {}
+        self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
+        # Recently dropped routes as (time, request, loss weight); see `_remember_dropped_route`.
+        self._dropped_routes: dict[Process, list[tuple[float, RequestState, float]]] = {}
+        self._presumed_crashes: LRUCache[Process, PresumedCrash] = LRUCache(_MAX_PRESUMED_CRASHES)
+        self._arrivals = 0
+        self._last_plan_id = 0
+        self._woken_this_round: set[str] = set()
+        self._effects: list[RouterEffect] = []
+        self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
+        self._now = 0.0
+        self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
+
+    # --- Queries ---
+
+    def __len__(self) -> int:
+        """Return the number of requests that have not ended."""
+        return len(self._requests)
+
+    @property
+    def waiting(self) -> int:
+        """The number of requests in the fair queue."""
+        return len(self._queue)
+
+    @property
+    def held(self) -> int:
+        """The number of requests that wait for an offer slot or for another request's prefill."""
+        return len(self._windows) + len(self._holds)
+
+    @property
+    def awaited_prefixes(self) -> Collection[str]:
+        """The prefixes that held requests wait for. The interpreter reports changes as `PrefixesReported`."""
+        return self._holds.prefixes
+
+    def phase(self, request_id: str) -> Phase:
+        """Return the request's phase, or DONE if it is unknown."""
+        state = self._requests.get(request_id)
+        return state.phase if state else Phase.DONE
+
+    def phases(self) -> dict[Phase, int]:
+        """Return the number of requests in each phase."""
+        counts = dict.fromkeys(Phase, 0)
+        for state in self._requests.values():
+            counts[state.phase] += 1
+        return counts
+
+    # --- Events ---
+
+    def handle(self, event: RouterEvent, now_ms: float) -> list[RouterEffect]:
+        """Apply one event at monotonic time `now_ms` and return the effects, which must be applied in order.
+
+        Raises:
+            ControllerBugError: If a plan is malformed or an action violates the transition table.
+        """
+        self._now, self._effects, self._transitions, self._failed_leaders = now_ms, [], [], []
+        match event:
+            case Submitted():
+                self._on_submitted(event)
+            case Planned():
+                self._on_planned(event)
+            case ReplyReceived():
+                self._on_reply(event)
+            case DeltaReceived():
+                self._on_delta(event)
+            case ResultReceived():
+                self._on_result(event)
+            case OfferTimedOut():
+                self._on_offer_timeout(event)
+            case HoldExpired():
+                self._on_hold_expired(event)
+            case PrefixesReported():
+                self._on_prefixes_reported(event)
+            case WorkerConnected():
+                self._on_worker_connected(event)
+            case WorkerUnavailable():
+                self._on_worker_unavailable(event)
+            case RouteDropped():
+                self._on_route_dropped(event)
+            case RequestCancelled():
+                self._on_cancelled(event)
+            case DeadlineReached():
+                self._on_deadline(event)
+            case CapacityFreed():
+                self._start_wake_round(event.slots)
+        self._wake_held()
+        for state, before, trigger in self._transitions:
+            self.reached[before, trigger, state.phase] += 1
+            if state.phase not in TABLE[before, trigger]:
+                raise ControllerBugError(before.value, trigger.value, f"the action led to {state.phase.value}")
+        return self._effects
+
+    def _on_submitted(self, event: Submitted) -> None:
+        request, delivered_elsewhere = event.submission.request, event.submission.delivered
+        if self.fence.stops(RouterFence.DUPLICATE_SUBMISSION, request.request_id in self._requests, event):
+            self._reject_submission(event, StatusCode.ALREADY_EXISTS, "already in progress; use a new request id")
+            return
+        problem = _validate(event.submission)
+        if problem:
+            self._reject_submission(event, StatusCode.INVALID_ARGUMENT, problem)
+            return
+        prompt = self._hash_prompt(request)
+        quarantine_ms = self._quarantine.remaining_ms(prompt, self._now)
+        if quarantine_ms > 0:
+            self._reject_submission(event, StatusCode.FAILED_PRECONDITION, _quarantine_message(quarantine_ms))
+            return
+        self._arrivals += 1
+        budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
+        state = RequestState(
+            request=request,
+            origin=event.origin,
+            arrival=self._arrivals,
+            deadline_at_ms=self._now + budget_ms,
+            prompt_hash=prompt,
+            delivered_elsewhere=delivered_elsewhere,
+            fingerprint=event.submission.fingerprint,
+            sliced=event.submission.sliced,
+            attempt_number=event.submission.last_attempt,
+        )
+        self._requests[request.request_id] = state
+        self._effects.append(SetTimer(TimerId(TimerKind.DEADLINE, request.request_id, event.origin), budget_ms))
+        self._request_plan(state, fresh=True)
+
+    def _on_planned(self, event: Planned) -> None:
+        state = self._find_request(event, event.request_id)
+        if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
+            return
+        plan = event.plan
+        if plan.obstacle is None:
+            if not plan.ranked:
+                raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
+            if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event):
+                return
+            state.plan, state.obstacle = plan, None
+            state.ranked = plan.ranked[: self.knobs.ranked_recorded]
+            state.remaining = list(range(len(state.ranked)))
+            state.planned_ms, state.planned_at_index, state.planned_avoid = self._now, state.delivered, state.avoid
+            state.records, state.out_of_capacity = [], True
+            if plan.hold is not None and self._hold_for_prefix(state, plan.hold):
+                state.ranked, state.remaining = (), []
+                return
+            is_new = not state.admitted and state.waiter is None
+            if is_new and len(self._queue):
+                state.ranked, state.remaining = (), []
+                if self._enqueue(state):
+                    self._start_wake_round()
+            else:
+                self._offer_next(state)
+            return
+        state.obstacle = plan.obstacle
+        code = _fatal_status(state, plan.obstacle.kind)
+        if code is not None:
+            if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
+                self._fail(state, code, plan.obstacle.detail)
+        elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
+            self._enqueue(state)
+
+    def _on_reply(self, event: ReplyReceived) -> None:
+        reply = event.reply
+        state = self._find_by_attempt(event, reply.assignment, event.worker, reply.epoch)
+        if state is None:
+            if reply.accepted and not self._is_active(reply.assignment):
+                # The cancel sent at the timeout may have overtaken the offer, so cancel again.
+                self._effects.append(SendCancel(event.worker, Cancel(reply.assignment, reply.epoch)))
+            return
+        if reply.accepted:
+            if self._begin_or_fence(state, Trigger.REPLY_ACCEPTED, event):
+                self._accept(state)
+        elif self._begin_or_fence(state, Trigger.REPLY_DECLINED, event):
+            self._on_declined(state, reply)
+
+    def _on_declined(self, state: RequestState, reply: OfferReply) -> None:
+        out_of_capacity = reply.reason in CAPACITY_DECLINES
+        # The worker evicted the prefix, but its candidates for other tiers are still valid.
+        stale_prefix = reply.reason is DeclineReason.PREFIX_GONE
+        # Several candidates of one plan can build on the same evicted prefix, which counts as one failure.
+        stale_again = stale_prefix and any(record.decline is reply.reason for record in state.records)
+        # A previous router used the same attempt number on this worker. Retry there with the next number.
+        duplicate = reply.reason is DeclineReason.DUPLICATE
+        choice = _active_attempt(state).choice
+        self._end_attempt(
+            state,
+            Outcome.DECLINED,
+            f"declined {reply.reason.name}{': ' + reply.detail if reply.detail else ''}",
+            decline=reply.reason,
+            count_failure=not (out_of_capacity or stale_again),
+            out_of_capacity=out_of_capacity,
+            drop_worker=not (stale_prefix or duplicate),
+            avoid=not (stale_prefix or duplicate),
+        )
+        if duplicate:
+            state.remaining.insert(0, choice)
+        self._offer_next(state)
+
+    def _on_delta(self, event: DeltaReceived) -> None:
+        delta = event.delta
+        state = self._find_by_attempt(event, delta.assignment, event.worker, delta.epoch)
+        if (
+            state is None
+            or self._reject_delta(state, delta, event)
+            or not self._begin_or_fence(state, Trigger.DELTA, event)
+        ):
+            return
+        attempt = _active_attempt(state)
+        if state.phase is Phase.OFFERED:
+            self._accept(state)
+        started: tuple[AttemptReport, ...] = ()
+        if attempt.first_delta_ms is None:
+            attempt.first_delta_ms = self._now - attempt.offered_ms
+            attempt.timings = delta.timings
+            started = (attempt.report(delta.index, delta.usage, attempt.first_delta_ms),)
+            state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
+        if state.first_usage is None:
+            state.first_usage = delta.usage
+            state.fingerprint = attempt.candidate.fingerprint
+            state.first = attempt
+        if not state.workers or state.workers[-1] != attempt.candidate.worker:
+            state.workers += (attempt.candidate.worker,)
+        attempt.usage = delta.usage
+        attempt.delivered += len(delta.tokens)
+        state.generated.extend(delta.tokens)
+        state.phase = Phase.STREAMING
+        self._effects.append(
+            Deliver(
+                state.origin,
+                TokensDelivery(
+                    state.request.request_id,
+                    delta.index,
+                    delta.tokens,
+                    delta.logprobs,
+                    state.usage(),
+                    attempt.candidate.fingerprint,
+                    started,
+                    delta.prompt_logprobs,
+                ),
+            )
+        )
+
+    def _reject_delta(self, state: RequestState, delta: Delta, event: DeltaReceived) -> bool:
+        """Return whether the delta must be ignored because it is not exactly the next tokens of the stream."""
+        count, expected = len(delta.tokens), state.delivered
+        malformed = count == 0 or (bool(delta.logprobs) and len(delta.logprobs) != count)
+        stops = self.fence.stops
+        return (
+            stops(RouterFence.MALFORMED_DELTA, malformed, event)
+            or stops(RouterFence.DUPLICATE_DELTA, delta.index < expected and delta.index + count <= expected, event)
+            or stops(RouterFence.OVERLAPPING_DELTA, delta.index < expected < delta.index + count, event)
+            or stops(RouterFence.DELTA_GAP, delta.index > expected, event)
+            or stops(RouterFence.OVER_BUDGET, count > state.budget, event)
+        )
+
+    def _on_result(self, event: ResultReceived) -> None:
+        result = event.result
+        state = self._find_by_attempt(event, result.assignment, event.worker, result.epoch)
+        if state is None:
+            return
+        attempt = _active_attempt(state)
+        reported, delivered = result.usage.generated_tokens, attempt.delivered
+        if result.status is ResultStatus.INVALID:
+            if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
+                self._end_attempt(state, Outcome.FAILED, result.error)
+                self._fail(state, StatusCode.INVALID_ARGUMENT, result.error)
+        elif result.status is not ResultStatus.COMPLETED:
+            failed = result.status is ResultStatus.FAILED
+            trigger = Trigger.RESULT_FAILED if failed else Trigger.RESULT_CANCELLED
+            if self._begin_or_fence(state, trigger, event):
+                self._store_result(attempt, result)
+                outcome = Outcome.FAILED if failed else Outcome.CANCELLED
+                self._end_attempt(state, outcome, result.error or "cancelled by the worker", avoid=True)
+                self._offer_next(state)
+        elif reported > delivered:
+            if self._begin_or_fence(state, Trigger.RESULT_SHORT, event):
+                self._end_attempt(
+                    state, Outcome.FAILED, f"{reported - delivered} tokens never arrived", drop_worker=False
+                )
+                self._offer_next(state)
+        elif self._begin_or_fence(state, Trigger.RESULT_COMPLETED, event):
+            if reported < delivered:
+                self.fence.count(RouterFence.USAGE_MISMATCH, event)
+            if state.first_usage is None:
+                state.first_usage = result.usage
+            self._store_result(attempt, result)
+            # Predictions cover neither a prefix that is not advertised yet nor the work of prompt logprobs.
+            if not (state.request.preferred_worker or state.request.scores_prompt):
+                self._effects.append(_measurement(attempt, result))
+            self._complete(state, result.finish_reason)
+
+    def _on_offer_timeout(self, event: OfferTimedOut) -> None:
+        state = self._find_by_attempt(event, event.assignment)
+        if state is not None and self._begin_or_fence(state, Trigger.OFFER_TIMEOUT, event):
+            # The worker is probably overloaded, so treat the timeout like a decline for lack of capacity.
+            # Without backoff, a worker that is slower than the timeout would only ever process cancelled offers.
+            state.offer_timeout_factor = min(2 * state.offer_timeout_factor, _MAX_OFFER_TIMEOUT_FACTOR)
+            detail = "offer not answered in time"
+            self._end_attempt(
+                state, Outcome.TIMED_OUT, detail, cancel=True, count_failure=False, out_of_capacity=True, avoid=True
+            )
+            self._offer_next(state)
+
+    def _on_hold_expired(self, event: HoldExpired) -> None:
+        state = self._find_request(event, event.request_id)
+        if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
+            return
+        if self._begin_or_fence(state, Trigger.HOLD_EXPIRED, event):
+            self._replan_held(state, expired=True)
+
+    def _on_prefixes_reported(self, event: PrefixesReported) -> None:
+        for request_id in self._holds.waiting_for((event.worker, event.epoch), event.prefixes):
+            state = self._requests[request_id]
+            if self._begin_or_fence(state, Trigger.PREFIX_UPDATED, event):
+                self._replan_held(state)
+
+    def _on_route_dropped(self, event: RouteDropped) -> None:
+        state = self._find_by_attempt(event, event.assignment, event.worker, event.epoch)
+        if state is not None and self._begin_or_fence(state, Trigger.ROUTE_DROPPED, event):
+            # Avoid the worker only if it never answered. Otherwise it has the KV cache and is the best place to resume.
+            unanswered = state.phase is Phase.OFFERED
+            self._remember_dropped_route(state, _loss_weight(state))
+            self._end_attempt(state, Outcome.ROUTE_DROPPED, event.reason, cancel=True, avoid=unanswered)
+            self._offer_next(state)
+
+    def _on_cancelled(self, event: RequestCancelled) -> None:
+        state = self._find_request(event, event.request_id)
+        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin not in (None, state.origin), event):
+            return
+        if self._begin_or_fence(state, Trigger.CANCELLED, event):
+            self._abandon(state, Outcome.CANCELLED, "cancelled by the requester")
+            self._end_request(state, CancelledDelivery(state.request.request_id, state.usage(), state.served()))
+
+    def _on_deadline(self, event: DeadlineReached) -> None:
+        state = self._find_request(event, event.request_id)
+        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
+            return
+        if self._begin_or_fence(state, Trigger.DEADLINE, event):
+            cause = f" while queued: {state.obstacle.detail}" if state.obstacle else ""
+            self._abandon(state, Outcome.DEADLINE, "deadline reached")
+            self._fail(state, StatusCode.DEADLINE_EXCEEDED, f"deadline passed{cause}")
+
+    def _on_worker_unavailable(self, event: WorkerUnavailable) -> None:
+        """Retry the process's requests elsewhere. If it crashed, count that against them and their prompts."""
+        lost = event.loss is not Loss.RETIRED
+        process = (event.worker, event.epoch)
+        self._failed_leaders.append(process)
+        affected = [self._requests[key] for key in self._by_process.get(process, {})]
+        earliest = self._now - self.knobs.drop_window_ms
+        dropped = [(state, weight) for at, state, weight in self._dropped_routes.pop(process, ()) if at >= earliest]
+        if lost:
+            # One crash counts once per request and once per prompt, however many routes it dropped.
+            weights: dict[int, tuple[RequestState, float]] = {}
+            for state, weight in (*dropped, *((state, _loss_weight(state)) for state in affected)):
+                weights[id(state)] = (state, max(weight, weights.get(id(state), (state, 0.0))[1]))
+            prompt_weights: dict[str, float] = {}
+            for state, weight in weights.values():
+                prompt_weights[state.prompt_hash] = max(prompt_weights.get(state.prompt_hash, 0.0), weight)
+                state.worker_losses += 1
+                state.weighted_losses += weight
+            for prompt, weight in prompt_weights.items():
+                self._quarantine.record_crash(prompt, self._now, weight)
+            # Silence always counts, because a prompt can also stall a worker without killing it.
+            if weights and event.loss is Loss.PROCESS:
+                requests = {(state.request.request_id, state.arrival): weight for state, weight in weights.values()}
+                self._presumed_crashes[process] = PresumedCrash(requests, prompt_weights)
+        trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
+        for state in affected:
+            if not self._begin_or_fence(state, trigger, event):
+                continue
+            outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
+            # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
+            self._end_attempt(state, outcome, f"worker {event.worker} {event.loss.value}", cancel=True, avoid=True)
+            self._offer_next(state)
+        if lost:
+            for state, _ in dropped:
+                self._enforce_loss_limit(state, event)
+
+    def _on_worker_connected(self, event: WorkerConnected) -> None:
+        """If this process was presumed to have crashed, only its connections broke, so take the count back."""
+        crash = self._presumed_crashes.pop((event.worker, event.epoch), None)
+        if crash is None:
+            return
+        for (request_id, arrival), weight in crash.requests.items():
+            if (state := self._requests.get(request_id)) and state.arrival == arrival:
+                state.worker_losses -= 1
+                state.weighted_losses -= weight
+        for prompt, weight in crash.prompts.items():
+            self._quarantine.retract_crash(prompt, weight)
+
+    def _enforce_loss_limit(self, state: RequestState, event: WorkerUnavailable) -> None:
+        """Fail a request that has moved to another worker, if this late crash report exhausts its loss limit."""
+        live = self._requests.get(state.request.request_id) is state
+        too_many = live and state.active is not None and state.weighted_losses >= self.knobs.max_worker_losses
+        if too_many and self._begin_or_fence(state, Trigger.WORKER_LOST, event):
+            self._end_attempt(state, Outcome.CANCELLED, f"worker {event.worker} {event.loss.value} before", cancel=True)
+            self._offer_next(state)
+
+    # --- Guards ---
+
+    def _find_request(self, event: RouterEvent, request_id: str) -> RequestState | None:
+        state = self._requests.get(request_id)
+        if state is None:
+            self.fence.count(RouterFence.UNKNOWN_REQUEST, event)
+        return state
+
+    def _is_active(self, assignment: AssignmentId) -> bool:
+        state = self._requests.get(assignment.request_id)
+        return state is not None and state.active is not None and state.active.assignment == assignment
+
+    def _find_by_attempt(
+        self, event: RouterEvent, assignment: AssignmentId, worker: str | None = None, epoch: int = 0
+    ) -> RequestState | None:
+        """Return the request if `assignment` is its active attempt and, if given, runs on that worker and epoch."""
+        state = self._find_request(event, assignment.request_id)
+        if state is None:
+            return None
+        active = state.active
+        stops = self.fence.stops
+        if active is None:
+            self.fence.count(RouterFence.STALE_ATTEMPT, event)
+            return None
+        if stops(RouterFence.STALE_ATTEMPT, active.assignment != assignment, event):
+            return None
+        if worker is not None and (
+            stops(RouterFence.WRONG_WORKER, active.candidate.worker != worker, event)
+            or stops(RouterFence.WRONG_EPOCH, active.candidate.epoch != epoch, event)
+        ):
+            return None
+        return state
+
+    def _begin_or_fence(self, state: RequestState, trigger: Trigger, event: RouterEvent) -> bool:
+        """Begin the transition for `trigger`, or count `event` as fenced and return False if there is none."""
+        return not self.fence.stops(RouterFence.WRONG_PHASE, not self._begin_transition(state, trigger), event)
+
+    def _begin_transition(self, state: RequestState, trigger: Trigger) -> bool:
+        """Return whether the table allows `trigger`. If so, record it so that `handle` checks the outcome."""
+        if (state.phase, trigger) not in TABLE:
+            return False
+        self._transitions.append((state, state.phase, trigger))
+        return True
+
+    # --- Actions ---
+
+    def _request_plan(self, state: RequestState, fresh: bool, *, whole: bool = False) -> None:
+        """Request a new plan, or end the request if it is complete, quarantined or out of retries."""
+        quarantine_ms = self._quarantine.remaining_ms(state.prompt_hash, self._now)
+        finish_reason = state.finished_early()
+        if finish_reason is not None:
+            self._complete(state, finish_reason)
+        elif state.weighted_losses >= self.knobs.max_worker_losses:
+            self._fail(
+                state, StatusCode.INTERNAL, f"{state.worker_losses} workers were lost while running this request"
+            )
+        elif quarantine_ms > 0:
+            self._fail(state, StatusCode.INTERNAL, _quarantine_message(quarantine_ms))
+        elif state.failed_attempts >= self.knobs.max_attempts:
+            text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
+            self._fail(state, StatusCode.UNAVAILABLE, text)
+        else:
+            self._last_plan_id += 1
+            state.plan_id = self._last_plan_id
+            state.phase = Phase.PLANNING
+            request = state.attempt_request(self._now)
+            held = state.held
+            if held is not None:
+                held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
+            effect = PlanRequested(request.request_id, state.plan_id, request, state.fingerprint, state.avoid, fresh)
+            self._effects.append(replace(effect, whole=whole, held=held))
+
+    def _offer_next(self, state: RequestState) -> None:
+        """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
+        exhausted = not state.remaining
+        must_fail = (
+            state.weighted_losses >= self.knobs.max_worker_losses
+            or state.failed_attempts >= self.knobs.max_attempts
+            or self._quarantine.remaining_ms(state.prompt_hash, self._now) > 0
+        )
+        if exhausted or must_fail:
+            self._record_decision(state)
+            partial = state.plan.partial
+            if exhausted and state.out_of_capacity and not must_fail and not partial:
+                self._enqueue(state)
+            else:
+                self._request_plan(state, fresh=True, whole=partial)
+            return
+        option = state.ranked[state.remaining[0]]
+        candidate = option.candidate
+        process = (candidate.worker, candidate.epoch)
+        if not self._windows.can_offer(state.request.request_id, process):
+            self._hold_for_offer_slot(state, process)
+            return
+        choice = state.remaining.pop(0)
+        state.attempt_number += 1
+        request = state.attempt_request(self._now)
+        assignment = AssignmentId(request.request_id, state.attempt_number)
+        state.active = state.last = Attempt(assignment, choice, candidate, self._now)
+        state.phase = Phase.OFFERED
+        self._by_process.setdefault(process, {})[request.request_id] = None
+        self._windows.release_slot(request.request_id)
+        self._windows.sent(process)
+        offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain)
+        timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
+        self._effects += [
+            LoadAssumed(assignment, candidate),
+            SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
+            SendOffer(candidate.worker, offer),
+        ]
+
+    def _hold_for_offer_slot(self, state: RequestState, process: Process) -> None:
+        """Hold the request until the process answers an earlier offer, or fail it if too many are held."""
+        self._windows.release_slot(state.request.request_id)
+        if self._windows.hold(_waiter(state), process) is None:
+            state.phase = Phase.HELD
+            return
+        text = f"{self.knobs.max_queue_size} requests already wait for the chosen worker; try again later"
+        self._record_decision(state)
+        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
+
+    def _hold_for_prefix(self, state: RequestState, hold: Hold) -> bool:
+        """Hold the request while other workers prefill its prefix. Return False if too many are held."""
+        if len(self._holds) >= self.knobs.max_queue_size:
+            return False
+        request_id = state.request.request_id
+        self._windows.release_slot(request_id)
+        if state.held is None:
+            state.held = HeldPrefix(hold.prefix, hold.tokens, hold.max_wait_ms)
+            state.held_at_ms = self._now
+        else:
+            state.held = replace(state.held, prefix=hold.prefix, tokens=hold.tokens)
+        self._holds.add(request_id, hold)
+        state.phase = Phase.HELD
+        self._effects.append(SetTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id), hold.wait_ms))
+        if self._leave_queue(state):  # Pass the unused slot on.
+            self._wake_next(state.wakes_left)
+        return True
+
+    def _replan_held(self, state: RequestState, *, expired: bool = False) -> None:
+        """Plan a held request again because its prefix is ready, late or abandoned. It may be held again."""
+        self._remove_hold(state, expired=expired)
+        state.held_ms = self._now - state.held_at_ms
+        self._request_plan(state, fresh=False)
+
+    def _remove_hold(self, state: RequestState, *, expired: bool = False) -> None:
+        request_id = state.request.request_id
+        if self._holds.remove(request_id) and not expired:
+            self._effects.append(CancelTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id)))
+
+    def _wake_held(self) -> None:
+        """Plan the held requests whose awaited prefill was abandoned or whose worker has a free offer slot."""
+        for process in self._failed_leaders:
+            for held_id in self._holds.led_by(process):
+                state = self._requests[held_id]
+                if self._begin_transition(state, Trigger.PREFIX_UPDATED):
+                    self._replan_held(state)
+        while (request_id := self._windows.wake_next()) is not None:
+            state = self._requests[request_id]
+            if not self._begin_transition(state, Trigger.WINDOW_OPEN):
+                raise ControllerBugError(state.phase.value, Trigger.WINDOW_OPEN.value, "it is not held")
+            self._record_decision(state)
+            self._request_plan(state, fresh=state.plan.partial)
+
+    def _accept(self, state: RequestState) -> None:
+        attempt = _active_attempt(state)
+        self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
+        state.phase = Phase.ACCEPTED
+        self._leave_queue(state)
+        timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
+        self._effects += [CancelTimer(timer), OfferAccepted(attempt.assignment)]
+
+    def _end_attempt(
+        self,
+        state: RequestState,
+        outcome: Outcome,
+        detail: str,
+        *,
+        decline: DeclineReason = DeclineReason.UNSPECIFIED,
+        cancel: bool = False,
+        count_failure: bool = True,
+        out_of_capacity: bool = False,
+        drop_worker: bool = True,
+        avoid: bool = False,
+    ) -> None:
+        """End and record the active attempt. Later messages about it are ignored.
+
+        Args:
+            cancel: Send a cancel, because the worker may still be running the attempt.
+            count_failure: Count the attempt towards `max_attempts`.
+            out_of_capacity: The cause was overload. If this holds for a whole plan, the request is queued.
+            drop_worker: Skip the worker's other candidates in the current plan.
+            avoid: Rank the worker last in later plans.
+        """
+        attempt = _active_attempt(state)
+        assignment, candidate = attempt.assignment, attempt.candidate
+        state.active = None
+        state.last_failure = detail
+        state.failed_attempts += count_failure
+        state.out_of_capacity = state.out_of_capacity and out_of_capacity
+        if drop_worker:
+            state.remaining = [i for i in state.remaining if state.ranked[i].candidate.worker != candidate.worker]
+        if avoid and candidate.worker not in state.avoid:
+            state.avoid += (candidate.worker,)
+        request_ids = self._by_process[candidate.worker, candidate.epoch]
+        request_ids.pop(assignment.request_id)
+        if not request_ids:
+            del self._by_process[candidate.worker, candidate.epoch]
+        state.records.append(
+            AttemptRecord(
+                assignment.attempt,
+                attempt.choice,
+                outcome,
+                decline,
+                detail,
+                candidate.ttft_ms,
+                attempt.first_delta_ms,
+                attempt.usage,
+                attempt.timings,
+            )
+        )
+        if state.plan.leads and not attempt.delivered:
+            self._failed_leaders.append((candidate.worker, candidate.epoch))
+        if state.phase is Phase.OFFERED:
+            self._windows.answered((candidate.worker, candidate.epoch))
+            self._effects.append(CancelTimer(TimerId(TimerKind.OFFER, assignment.request_id, assignment.attempt)))
+        if cancel:
+            self._effects.append(SendCancel(candidate.worker, Cancel(assignment, candidate.epoch)))
+        self._effects += [CloseRoute(candidate.worker, assignment), LoadReleased(assignment)]
+        if attempt.delivered:
+            # The input has grown since the plan was made, so a resume needs a new plan.
+            state.remaining = []
+            state.out_of_capacity = False
+
+    def _enqueue(self, state: RequestState) -> bool:
+        """Put the request in the fair queue. If the queue is full, fail the request and return False."""
+        waiter, state.waiter = state.waiter, None
+        self._windows.release_slot(state.request.request_id)
+        if waiter is not None:
+            state.phase = Phase.WAITING
+            self._queue.restore(waiter)
+            self._woken_this_round.add(waiter.key)
+            self._wake_next(state.wakes_left)
+            return True
+        refusal = self._queue.add(_waiter(state))
+        if refusal is None:
+            state.phase = Phase.WAITING
+            return True
+        limit = self.knobs.max_queue_size if refusal is Refusal.QUEUE else self.knobs.max_queue_size_per_tenant
+        scope = "requests" if refusal is Refusal.QUEUE else "requests of this tenant"
+        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, f"{limit} {scope} already wait for capacity; try again later")
+        return False
+
+    def _leave_queue(self, state: RequestState) -> bool:
+        """Commit the request's checkout from the fair queue, and return whether it was checked out."""
+        waiter, state.waiter = state.waiter, None
+        if waiter is not None:
+            self._queue.commit(waiter)
+        return waiter is not None
+
+    def _start_wake_round(self, slots: int = 1) -> None:
+        """Wake one queued request per free slot. Every queued request is eligible again."""
+        self._woken_this_round.clear()
+        for _ in range(min(slots, len(self._queue))):
+            self._wake_next(self.knobs.wake_passes)
+
+    def _wake_next(self, wakes_left: int) -> None:
+        """Let the next queued request try a free slot. At most `wakes_left` requests may still try it."""
+        waiter = self._queue.checkout(self._woken_this_round) if wakes_left > 0 else None
+        if waiter is None:
+            return
+        self._woken_this_round.add(waiter.key)
+        state = self._requests[waiter.key]
+        if not self._begin_transition(state, Trigger.WOKEN):
+            raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
+        state.waiter, state.wakes_left = waiter, wakes_left - 1
+        self._request_plan(state, fresh=state.plan.partial)
+
+    def _remember_dropped_route(self, state: RequestState, weight: float) -> None:
+        """Remember a dropped route, so that it counts as a loss if its worker turns out to have crashed.
+
+        The tunnels of a dying process break one at a time, and only the last one reports the process as lost.
+        """
+        candidate = _active_attempt(state).candidate
+        earliest = self._now - self.knobs.drop_window_ms
+        for process in [process for process, drops in self._dropped_routes.items() if drops[-1][0] < earliest]:
+            del self._dropped_routes[process]
+        drops = self._dropped_routes.setdefault((candidate.worker, candidate.epoch), [])
+        drops[:] = [drop for drop in drops if drop[0] >= earliest]
+        drops.append((self._now, state, weight))
+
+    def _store_result(self, attempt: Attempt, result: Result) -> None:
+        attempt.usage, attempt.timings = result.usage, result.timings
+
+    def _abandon(self, state: RequestState, outcome: Outcome, detail: str) -> None:
+        """Cancel the active attempt and leave the queue, because the request is ending."""
+        if state.active is not None:
+            self._end_attempt(state, outcome, detail, cancel=True)
+        self._queue.discard(state.request.request_id)
+
+    def _complete(self, state: RequestState, reason: FinishReason) -> None:
+        if state.active is not None:
+            self._end_attempt(state, Outcome.COMPLETED, "", count_failure=False)
+        self._end_request(state, CompletedDelivery(state.request.request_id, reason, state.usage(), state.served()))
+
+    def _fail(self, state: RequestState, code: StatusCode, detail: str) -> None:
+        self._end_request(state, self._error(state.request.request_id, code, detail, state))
+
+    def _error(self, request_id: str, code: StatusCode, detail: str, state: RequestState | None) -> ErrorDelivery:
+        retriable = code in (StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED)
+        retry_after = self.knobs.retry_after_ms if retriable else 0
+        text = f"request {request_id}: {detail}"
+        if state is None:
+            return ErrorDelivery(request_id, code, text, retry_after)
+        return ErrorDelivery(request_id, code, text, retry_after, state.usage(), state.served())
+
+    def _reject_submission(self, event: Submitted, code: StatusCode, detail: str) -> None:
+        """Answer a submission with an error without creating a request."""
+        request_id = event.submission.request.request_id
+        self._effects.append(Deliver(event.origin, self._error(request_id, code, detail, None)))
+
+    def _end_request(
+        self,
+        state: RequestState,
+        delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery,
+    ) -> None:
+        """Send the final delivery and forget the request. Every request ends here."""
+        request_id = state.request.request_id
+        self._record_decision(state)
+        self._windows.discard(request_id)
+        self._remove_hold(state)
+        state.phase = Phase.DONE
+        del self._requests[request_id]
+        self._effects += [
+            CancelTimer(TimerId(TimerKind.DEADLINE, request_id, state.origin)),
+            Deliver(state.origin, delivery),
+        ]
+        if self._leave_queue(state):  # Pass the unused slot on.
+            self._wake_next(state.wakes_left)
+        elif state.admitted and len(self._queue):  # The request may have freed capacity on its worker.
+            self._start_wake_round()
+
+    def _record_decision(self, state: RequestState) -> None:
+        """Emit the decision record of the current plan, once, if the plan led to an attempt."""
+        if state.records:
+            self._effects.append(RecordDecision(state.decision()))
+        state.records = []
+
+
+def _waiter(state: RequestState) -> Waiter:
+    """Build the request's entry for a fair queue."""
+    request = state.request
+    cost = float(len(request.tokens) + request.max_new_tokens)
+    return Waiter(-request.priority, state.arrival, request.request_id, request.tenant, cost, state.delivered > 0)
+
+
+def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:
+    """Return the status with which a request fails when it has no candidate, or None if it should wait."""
+    if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.generated:
+        return StatusCode.OUT_OF_RANGE
+    # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
+    return None if state.delivered else obstacle.code
+
+
+def _active_attempt(state: RequestState) -> Attempt:
+    if state.active is None:
+        raise ControllerBugError(state.phase.value, "an attempt's event", "no attempt is active")
+    return state.active
+
+
+def _quarantine_message(remaining_ms: float) -> str:
+    return f"prompt quarantined after repeated worker crashes; retry in {max(1, round(remaining_ms / 1000))} s"
+
+
+def _loss_weight(state: RequestState) -> float:
+    """Return how much a worker crash counts against a request.
+
+    A crash before the reply counts less: when workers fail together, a resume is often offered to one that is already
+    dead. It still counts, because an offer alone can crash a worker.
+    """
+    return UNANSWERED_LOSS_WEIGHT if state.phase is Phase.OFFERED else 1.0
+
+
+def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:
+    """Build the calibration sample of a completed attempt. The round trip is added to the first token's time."""
+    reported = result.timings
+    rtt_ms = max(0.0, attempt.first_delta_ms - reported.ttft_ms) if attempt.first_delta_ms is not None else 0.0
+    timings = replace(reported, first_token_ms=reported.first_token_ms + rtt_ms)
+    return AttemptMeasured(attempt.assignment, attempt.candidate, timings)
+
+
+def _validate(submission: Submission) -> str:
+    """Return the reason why a submission is invalid, or an empty string if it is valid."""
+    request, delivered = submission.request, submission.delivered
+    if not request.request_id:
+        return "has no id: set request_id"
+    if not request.tokens:
+        return "has no tokens: at least one is needed"
+    if not 1 <= request.output_start <= len(request.tokens):
+        return f"output_start {request.output_start} is not within its {len(request.tokens)} tokens"
+    if len(request.tokens) - request.output_start != delivered:
+        return (
+            f"has {len(request.tokens) - request.output_start} tokens after output_start but {delivered} delivered: "
+            "they must be the same"
+        )
+    if request.max_new_tokens < (0 if delivered else 1):
+        return f"max_new_tokens {request.max_new_tokens} is too small: use at least 1"
+    if submission.last_attempt > _MAX_LAST_ATTEMPT:
+        return f"last_attempt {submission.last_attempt} is too large: use at most {_MAX_LAST_ATTEMPT}"
+    if (values := request.output_start * request.sampling.prompt_logprobs) > MAX_PROMPT_LOGPROBS:
+        return (
+            f"asks for {values} prompt logprobs, but the limit is {MAX_PROMPT_LOGPROBS}: "
+            "shorten the prompt or ask for fewer alternatives per token"
+        )
+    return ""

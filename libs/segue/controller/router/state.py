@@ -1,0 +1,203 @@
+"""The mutable state that `RouterMachine` keeps for each request, and the reports derived from it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from segue.controller.protocol import (
+    AssignmentId,
+    AttemptReport,
+    Candidate,
+    FinishReason,
+    GenerationRequest,
+    RankedCandidate,
+    Served,
+    Tier,
+    Timings,
+    Usage,
+)
+from segue.controller.router.effects import AttemptRecord, Decision
+from segue.controller.router.fair_queue import Waiter
+from segue.controller.routing.plan import HeldPrefix, Obstacle, Plan
+
+NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
+
+
+class Phase(StrEnum):
+    """The state of a request. `machine.TABLE` lists the transitions."""
+
+    PLANNING = "planning"
+    WAITING = "waiting"
+    HELD = "held"
+    OFFERED = "offered"
+    ACCEPTED = "accepted"
+    STREAMING = "streaming"
+    DONE = "done"
+
+
+@dataclass(slots=True)
+class Attempt:
+    """One offer of a request to a worker, and the progress made on it."""
+
+    assignment: AssignmentId
+    choice: int  # Index into the plan's ranked candidates.
+    candidate: Candidate
+    offered_ms: float
+    delivered: int = 0  # Tokens delivered by this attempt.
+    first_delta_ms: float | None = None  # Time from the offer to the first token.
+    usage: Usage = NO_USAGE
+    timings: Timings = NO_TIMINGS
+
+    def report(self, resumed_at: int, usage: Usage, ttft_ms: float) -> AttemptReport:
+        """Describe the attempt, given the index, usage and delay of its first delta."""
+        return AttemptReport(
+            attempt=self.assignment.attempt,
+            worker=self.candidate.worker,
+            epoch=self.candidate.epoch,
+            resumed_at=resumed_at,
+            tier=_tier_used(self.candidate.tier, usage),
+            usage=usage,
+            timings=self.timings,
+            predicted_ttft_ms=self.candidate.ttft_ms,
+            ttft_ms=ttft_ms,
+        )
+
+
+def _tier_used(planned: Tier, usage: Usage) -> Tier:
+    """The farthest tier that supplied cached tokens. A planned restore may fail, fall back or be unnecessary."""
+    if not usage.cached_tokens:
+        return Tier.NONE
+    on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU
+    return max((part.tier for part in usage.restored_by_tier if part.tokens), default=on_device)
+
+
+@dataclass(slots=True)
+class RequestState:
+    """The state of a request between its submission and its final delivery."""
+
+    request: GenerationRequest  # As submitted; see `attempt_request`.
+    origin: int  # The interpreter's id of the submission.
+    arrival: int  # Sequence number for queue ordering.
+    deadline_at_ms: float
+    prompt_hash: str
+    delivered_elsewhere: int  # Output tokens at the end of `request.tokens` from earlier submissions.
+    fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
+    sliced: bool = False  # Whether the submission is one slice of a longer output.
+    phase: Phase = Phase.PLANNING
+    generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
+    attempt_number: int = 0
+    failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
+    offer_timeout_factor: int = 1  # Doubles with each offer that times out.
+    worker_losses: int = 0
+    weighted_losses: float = 0.0  # Worker losses, with unanswered offers counted at a lower weight.
+    avoid: tuple[str, ...] = ()  # Workers that recently failed this request.
+    active: Attempt | None = None
+    last: Attempt | None = None  # The most recent attempt, even if it has ended.
+    last_failure: str = ""
+    # The current plan.
+    plan_id: int = 0
+    plan: Plan = NO_PLAN
+    planned_ms: float = 0.0
+    planned_at_index: int = 0  # Output tokens delivered when the plan was made.
+    planned_avoid: tuple[str, ...] = ()
+    ranked: tuple[RankedCandidate, ...] = ()
+    remaining: list[int] = field(default_factory=list)  # Indices into `ranked` that are still to be tried.
+    records: list[AttemptRecord] = field(default_factory=list)
+    out_of_capacity: bool = False  # Whether every attempt of this plan failed for lack of capacity.
+    # Waiting for capacity.
+    obstacle: Obstacle | None = None
+    waiter: Waiter | None = None  # Set while the request is checked out of the fair queue.
+    wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
+    # Waiting for another request's prefill.
+    held: HeldPrefix | None = None  # Its wait budget counts from `held_at_ms`.
+    held_at_ms: float = 0.0  # Start of the first hold.
+    held_ms: float = 0.0  # Total time held before the current plan.
+    # Reported to the client.
+    first_usage: Usage | None = None  # Usage of the first attempt that delivered tokens.
+    workers: tuple[str, ...] = ()
+    first: Attempt | None = None  # The first attempt that delivered tokens.
+
+    @property
+    def admitted(self) -> bool:
+        """Whether this or another router offered the request before, in which case it may bypass the queue."""
+        return self.attempt_number > 0 or self.delivered_elsewhere > 0
+
+    @property
+    def delivered(self) -> int:
+        """The number of output tokens the client has, which is also the index of the next token."""
+        return self.delivered_elsewhere + len(self.generated)
+
+    @property
+    def budget(self) -> int:
+        """Tokens that may still be generated."""
+        return self.request.max_new_tokens - len(self.generated)
+
+    def finished_early(self) -> FinishReason | None:
+        """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
+        last = self.generated[-1] if self.generated else self.request.tokens[-1] if self.delivered_elsewhere else None
+        if last is not None and last in self.request.stop_token_ids:
+            return FinishReason.STOP
+        return FinishReason.LENGTH if self.budget <= 0 else None
+
+    def attempt_request(self, now_ms: float) -> GenerationRequest:
+        """Build the request for a new attempt: delivered tokens are appended, and budget and deadline reduced."""
+        return replace(
+            self.request,
+            tokens=self.request.tokens + tuple(self.generated),
+            max_new_tokens=self.budget,
+            deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
+        )
+
+    def usage(self) -> Usage:
+        """Return the client's usage. Cache hits are those of the first attempt that delivered tokens."""
+        prompt = self.request.output_start
+        first = self.first_usage
+        if first is None:
+            return Usage(prompt_tokens=prompt, generated_tokens=self.delivered)
+        cached = min(first.cached_tokens, prompt)
+        return Usage(
+            prompt_tokens=prompt,
+            cached_tokens=cached,
+            restored_tokens=min(first.restored_tokens, cached),
+            computed_tokens=prompt - cached,
+            generated_tokens=self.delivered,
+            restored_by_tier=first.restored_by_tier,
+        )
+
+    def served(self) -> Served:
+        """Summarize the workers and the cache tier that have served the request so far."""
+        attempt = self.last
+        if attempt is None:
+            return Served()
+        first = self.first or attempt
+        planned = first.candidate.tier
+        return Served(
+            worker=attempt.candidate.worker,
+            workers=self.workers,
+            epoch=attempt.candidate.epoch,
+            attempts=self.attempt_number,
+            tier=planned if self.first_usage is None else _tier_used(planned, self.first_usage),
+            timings=first.timings,
+            predicted_ttft_ms=first.candidate.ttft_ms,
+        )
+
+    def decision(self) -> Decision:
+        """Build the decision record of the current plan."""
+        return Decision(
+            request_id=self.request.request_id,
+            plan_id=self.plan_id,
+            tenant=self.request.tenant,
+            model=self.request.model,
+            prompt_tokens=self.request.output_start,
+            resumed_at=self.planned_at_index,
+            decided_ms=self.planned_ms,
+            ranked=self.ranked,
+            pruned=self.plan.pruned,
+            attempts=tuple(self.records),
+            avoid=self.planned_avoid,
+            revision=self.plan.revision,
+            tiebreak=self.plan.tiebreak,
+            held_ms=self.held_ms,
+        )

@@ -1,0 +1,182 @@
+"""Turn the costs that workers report into the costs that routing trusts.
+
+Workers measure their own speed and send it in heartbeats. It is adjusted as follows (docs/routing.md, "Calibration"):
+
+- Reports are noisy, so they are averaged over heartbeats (`CostModel.update`).
+- A worker may always misjudge its prefill speed, so it is corrected by finished requests (`CostModel.learn`).
+- Some noise remains, so prefill rates close to the fleet's median are treated as equal (`snap_to_median`).
+- Round trips and bookkeeping appear in no rate, so they are learned as a fixed time (`OverheadEstimator`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from statistics import median, median_low
+from typing import TypeVar
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.controller.protocol import Candidate, Heartbeat, Tier, Timings
+
+RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
+
+# Costs assumed for a worker that has not measured them yet.
+DEFAULT_PREFILL_MS_PER_TOKEN = 1.0
+DEFAULT_DECODE_STEP_MS = 50.0
+DEFAULT_LATENCY_MS = 1.0
+DEFAULT_MS_PER_BYTE = 1e-6
+
+REPORT_WEIGHT = 0.05  # Weight of the newest heartbeat in the moving average.
+CORRECTION_BOUNDS = (0.6, 1.6)
+SNAP_TOLERANCE = 0.1
+MAX_OVERHEAD_MS = 100.0
+_CORRECTION_DECAY = 0.99  # The correction covers about the last hundred requests.
+_CORRECTION_PRIOR_MS = 1_000.0  # A new worker starts with this much correctly predicted prefill.
+_OUTLIER_RATIO = 3.0
+_OVERHEAD_SAMPLES = 15
+
+_Key = TypeVar("_Key")
+
+
+class CostModel:
+    """The smoothed costs of one worker process.
+
+    Attributes:
+        prefill_correction: Measured prefill time divided by the time that the worker's reports implied.
+        break_even_tokens: Prefix length below which prefill beats restoring, for each tier that the worker reports.
+        source_tiers: The tiers that the worker can restore from, cheapest first.
+    """
+
+    def __init__(self) -> None:
+        self.prefill_correction = 1.0
+        self.break_even_tokens: dict[Tier, int] = {}
+        self.source_tiers: list[Tier] = []
+        self._reports = 0
+        self._prefill: dict[int, float] = {}  # maximum prompt length -> ms per token
+        self._decode: dict[int, float] = {}  # maximum batch size -> ms per step
+        self._latency_ms: dict[Tier, float] = {}
+        self._ms_per_byte: dict[Tier, float] = {}
+        self._device_latency_ms = DEFAULT_LATENCY_MS
+        self._device_ms_per_byte = DEFAULT_MS_PER_BYTE
+        self._measured_ms = self._reported_ms = _CORRECTION_PRIOR_MS
+
+    def prefill_ms_per_token(self, prompt_tokens: int) -> float:
+        """Return the reported prefill rate for a prompt of this length, without the correction."""
+        return _bucket_value(self._prefill, prompt_tokens, DEFAULT_PREFILL_MS_PER_TOKEN)
+
+    def decode_step_ms(self, batch_size: int) -> float:
+        """Return the time of one decode step over this many sequences."""
+        return _bucket_value(self._decode, batch_size, DEFAULT_DECODE_STEP_MS) if batch_size else 0.0
+
+    def transfer_ms(self, tier: Tier, size: float) -> float:
+        """Return the time to read `size` bytes from a tier into host memory."""
+        return self._latency_ms.get(tier, DEFAULT_LATENCY_MS) + size * self._ms_per_byte.get(tier, DEFAULT_MS_PER_BYTE)
+
+    def device_copy_ms(self, size: float) -> float:
+        """Return the time to copy `size` bytes from host memory to the device."""
+        return self._device_latency_ms + size * self._device_ms_per_byte
+
+    def update(self, heartbeat: Heartbeat) -> None:
+        """Blend a heartbeat's costs into the averages."""
+        self._reports += 1
+        weight = max(REPORT_WEIGHT, 1 / self._reports)
+        prefill = {cost.up_to_tokens: cost.ms_per_token for cost in heartbeat.prefill}
+        decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode}
+        measured = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
+        self._prefill = _blend(self._prefill, prefill, weight)
+        self._decode = _blend(self._decode, decode, weight)
+        self._latency_ms = _blend(self._latency_ms, {cost.tier: cost.latency_ms for cost in measured}, weight)
+        self._ms_per_byte = _blend(self._ms_per_byte, {cost.tier: 1 / cost.bytes_per_ms for cost in measured}, weight)
+        # Heartbeats report the copy to the device as the cost of the GPU tier.
+        self._device_latency_ms = self._latency_ms.get(Tier.GPU, DEFAULT_LATENCY_MS)
+        self._device_ms_per_byte = self._ms_per_byte.get(Tier.GPU, DEFAULT_MS_PER_BYTE)
+
+        self.break_even_tokens = {cost.tier: cost.break_even_tokens for cost in heartbeat.tiers}
+        chunk_bytes = max(1, heartbeat.bytes_per_token) * CHUNK_TOKENS
+        self.source_tiers = sorted(RESTORE_TIERS, key=lambda tier: self.transfer_ms(tier, chunk_bytes))
+        if Tier.PEER not in self.break_even_tokens:
+            self.source_tiers.remove(Tier.PEER)  # A worker that can reach peers always reports their cost.
+
+    def learn(self, candidate: Candidate, timings: Timings) -> None:
+        """Update the prefill correction from a finished attempt and the candidate that predicted it."""
+        predicted_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
+        if predicted_ms <= 0 or timings.prefill_ms <= 0:
+            return
+        # A ratio of sums lets long prompts dominate; the time of a ten-token prefill says little about the rate.
+        measured_ms = min(timings.prefill_ms, _OUTLIER_RATIO * predicted_ms)
+        self._measured_ms = _CORRECTION_DECAY * self._measured_ms + measured_ms
+        self._reported_ms = _CORRECTION_DECAY * self._reported_ms + predicted_ms / candidate.correction
+        low, high = CORRECTION_BOUNDS
+        self.prefill_correction = min(high, max(low, self._measured_ms / self._reported_ms))
+
+
+def snap_to_median(rates: Sequence[float]) -> list[float]:
+    """Replace every rate that is within `SNAP_TOLERANCE` of the median by the median.
+
+    Among identical idle workers, the one whose estimate is lowest by chance would otherwise get every long prompt.
+    """
+    typical = median(rates)
+    low, high = typical * (1 - SNAP_TOLERANCE), typical * (1 + SNAP_TOLERANCE)
+    return [typical if low <= rate <= high else rate for rate in rates]
+
+
+class OverheadEstimator:
+    """The part of TTFT that no rate explains, as the median of recent prediction errors per model and cache tier.
+
+    It covers the network round trip, page allocation and the fixed cost of a small batch, which together dominate a
+    cache hit. It is shared by all workers of a model, so a slow first request does not keep traffic off a worker.
+    """
+
+    def __init__(self) -> None:
+        self._errors: dict[tuple[str, Tier], deque[float]] = {}
+        self._medians: dict[tuple[str, Tier], float] = {}
+
+    def overhead_ms(self, fingerprint: str, tier: Tier) -> float:
+        """Return the time to add to a prediction. It can be negative, but no tier is cheaper than a GPU hit."""
+        gpu_hit_ms = self._medians.get((fingerprint, Tier.GPU), 0.0)
+        return max(gpu_hit_ms, self._medians.get((fingerprint, tier), gpu_hit_ms))
+
+    def learn(self, candidate: Candidate, timings: Timings, first_step_ms: float) -> None:
+        """Record the prediction error of a finished attempt.
+
+        Args:
+            candidate: The prediction.
+            timings: The measurement. Its `first_token_ms` includes the round trip between router and worker.
+            first_step_ms: The predicted time of the first decode step, without any overhead.
+        """
+        limit_ms = max(MAX_OVERHEAD_MS, first_step_ms)
+        prefill_ms = candidate.compute_tokens * candidate.prefill_ms_per_token
+        # In a long prefill, a small error in the rate would drown out the overhead.
+        if timings.first_token_ms <= 0 or prefill_ms > limit_ms:
+            return
+        tier = candidate.tier
+        error_ms = timings.first_token_ms - first_step_ms + timings.prefill_ms - prefill_ms
+        if tier in RESTORE_TIERS and timings.restore_ms > 0:
+            error_ms += timings.restore_ms - candidate.load_ms - candidate.restore_ms
+        elif tier in RESTORE_TIERS:
+            tier = Tier.GPU  # The prefix turned out to be in device pages already.
+        # A mispredicted queue says nothing about the tier, so a wait counts only if none was expected.
+        if candidate.queue_ms <= candidate.load_ms and tier is not Tier.INFLIGHT:
+            error_ms += timings.queue_ms
+
+        key = (candidate.fingerprint, tier)
+        # The initial zeros outvote the first two requests, which often hit a cold process.
+        errors = self._errors.setdefault(key, deque([0.0, 0.0], _OVERHEAD_SAMPLES))
+        errors.append(error_ms)
+        self._medians[key] = min(limit_ms, max(-limit_ms, median_low(errors)))
+
+
+def _blend(average: Mapping[_Key, float], report: dict[_Key, float], weight: float) -> dict[_Key, float]:
+    """Move an average towards a report. A report with different keys restarts the average."""
+    if average.keys() != report.keys():
+        return report
+    return {key: average[key] + weight * (value - average[key]) for key, value in report.items()}
+
+
+def _bucket_value(buckets: Mapping[int, float], size: int, default: float) -> float:
+    """Return the value of the first bucket that holds `size`, of the last one if none does, or else the default."""
+    value = default
+    for limit, value in buckets.items():
+        if size <= limit:
+            return value
+    return value

@@ -1,0 +1,86 @@
+"""Filter: the hard constraints that a worker must meet before it is scored for a request.
+
+To add a constraint, write a predicate and list it in `FILTERS`. Its name then appears in `Explain`, in decision records
+and in the error for a request that no worker can take. Filters run for every worker on every request, so keep them
+cheap. They see slightly stale state; the worker checks admission again when the offer arrives.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from segue.controller.protocol import pages_needed
+from segue.controller.routing.fleet import WorkerView
+from segue.controller.routing.match import PrefixMatch
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """One hard constraint.
+
+    Attributes:
+        name: The reason under which rejected workers are counted.
+        accepts: Returns whether the worker may run the request.
+        is_length_limit: If such filters reject every worker, the request fails as too long instead of queueing.
+    """
+
+    name: str
+    accepts: Callable[[WorkerView, PrefixMatch], bool]
+    is_length_limit: bool = False
+
+
+def is_not_draining(view: WorkerView, _match: PrefixMatch) -> bool:
+    """Accept a worker that takes new requests."""
+    return not view.draining
+
+
+def fits_context(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker whose context limit covers prompt and output. A limit of 0 means none was reported."""
+    limit = view.heartbeat.max_context
+    return not limit or match.total_tokens <= limit
+
+
+def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker whose KV cache could hold the sequence if it were empty."""
+    capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
+    return not capacity or match.total_tokens <= capacity
+
+
+def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker that has enough pages now, counting those that it can share with a cached prefix."""
+    if match.total_tokens <= (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens:
+        return True
+    return can_allocate(view, match, max(match.gpu_tokens(view.worker), match.inflight_tokens(view.worker)))
+
+
+FILTERS = (
+    Filter("draining", is_not_draining),
+    Filter("context", fits_context, is_length_limit=True),
+    Filter("too-large", fits_kv_cache, is_length_limit=True),
+    Filter("capacity", has_capacity),
+)
+
+
+def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:
+    """Return the workers that serve the model and pass all filters, and how many each filter rejected."""
+    remaining = [view for view in views if match.fingerprint in view.heartbeat.models]
+    rejected: Counter[str] = Counter()
+    for constraint in FILTERS:
+        accepts = constraint.accepts
+        accepted = [view for view in remaining if accepts(view, match)]
+        rejected[constraint.name] = len(remaining) - len(accepted)
+        remaining = accepted
+    return remaining, rejected
+
+
+def can_allocate(view: WorkerView, match: PrefixMatch, resident_tokens: int) -> bool:
+    """Return whether free and evictable pages cover the sequence if its first `resident_tokens` are in pages."""
+    pages, page_tokens = view.load.pages, view.heartbeat.page_tokens or 1
+    if not pages.total:
+        return True
+    # The pages of the reused prefix cannot also be evicted to make room.
+    evictable = max(0, pages.evictable - resident_tokens // page_tokens)
+    needed = pages_needed(match.prompt_tokens, match.request.max_new_tokens, page_tokens, resident_tokens)
+    return needed <= view.free_pages + evictable

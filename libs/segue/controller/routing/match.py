@@ -1,0 +1,194 @@
+"""Prefix matching: find where the KV cache of one prompt already exists.
+
+A prompt is hashed into a chain of 256-token chunks, and each hash covers all tokens before it, so equal hashes mean
+equal prefixes. The prefix index supplies the matches in GPU pages, running prefills and RAM. The catalog's entries
+supply those on SSD and in the object store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from segue.continuation import chain as chains
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, ReplicaState
+from segue.controller.protocol import GenerationRequest
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.prefix_index import PrefixIndex
+
+_NO_TENANT_SALT = "0" * 64
+_DTYPE_BYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
+_MAX_TAIL_SEARCHES = 4  # Chunk-level matches that are extended page by page; each costs up to 15 hashes.
+_MAX_INFLIGHT_MATCHES = 4  # The longest in-flight prefixes that are considered per worker.
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """A prompt hashed for one variant of a served model. Variants differ in fingerprint and share no KV cache.
+
+    Attributes:
+        model: The variant.
+        chain: The hash chain over all input tokens but the last, which is always computed.
+        nodes: The catalog's entries for the leading chunks of the chain.
+        tail: The catalog's entry for a partial chunk directly after `nodes`.
+    """
+
+    model: Model
+    chain: chains.Chain
+    nodes: tuple[ChunkEntry, ...] = ()
+    tail: ChunkEntry | None = None
+
+
+def make_variant(
+    model: Model, request: GenerationRequest, nodes: Sequence[ChunkEntry] = (), tail: ChunkEntry | None = None
+) -> Variant:
+    """Hash a request's prompt for one model variant.
+
+    Raises:
+        IdentityError: If the tenant salt or the fingerprint is malformed.
+    """
+    root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT)
+    return Variant(model, chains.plan(root, request.tokens[: request.processed]), tuple(nodes), tail)
+
+
+class Prefix(NamedTuple):
+    """The first `tokens` tokens of the prompt. For a running prefill, `ready_ms` is when it should get that far."""
+
+    tokens: int
+    hash: str
+    ready_ms: float = 0.0
+
+
+NO_PREFIX = Prefix(0, "")
+
+
+@dataclass(slots=True)
+class Copies:
+    """Where one layer group of one chunk is stored. `size` is in bytes; `ram` and `ssd` hold worker ids."""
+
+    group: LayerGroup
+    size: int
+    ram: Collection[str]
+    ssd: Collection[str]
+    in_object_store: bool
+
+
+@dataclass(slots=True)
+class StoredChunk:
+    """One chunk of the prompt, with the copies of each layer group. Neighbours with equal copies share one list."""
+
+    entry: ChunkEntry
+    copies: list[Copies]
+
+
+class PrefixMatch:
+    """A request together with all cached copies of its prompt; the input to the filters and to scoring.
+
+    Attributes:
+        prompt_tokens: Length of the input.
+        total_tokens: Length of the input plus the longest possible output.
+        bytes_per_token: KV cache size of one token over all layers.
+        stored: The prompt's chunks, up to the last one with a copy outside GPU pages.
+        gpu: Each worker's longest prefix in device pages.
+        inflight: Each worker's longest prefixes in running prefills, longest first.
+        local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
+    """
+
+    def __init__(self, request: GenerationRequest, variant: Variant, fleet: Fleet) -> None:
+        self.request = request
+        self.variant = variant
+        self.fingerprint = variant.model.fingerprint
+        self.prompt_tokens = len(request.tokens)
+        self.total_tokens = self.prompt_tokens + request.max_new_tokens
+        self.bytes_per_token = sum(map(_bytes_per_token, variant.model.groups))
+        self.stored = _stored_chunks(variant, fleet)
+        self.gpu: dict[str, Prefix] = {}
+        self.inflight: dict[str, list[Prefix]] = {}
+        self.local_tokens: dict[str, int] = {}
+        self._match_device_pages(fleet.index)
+        for worker in fleet.stale_workers(request.request_id):
+            self.gpu.pop(worker, None)
+            self.inflight.pop(worker, None)
+        for stored in self.stored:
+            for copies in stored.copies:
+                self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
+        for worker, prefix in self.gpu.items():
+            self.local_tokens[worker] = max(prefix.tokens, self.local_tokens.get(worker, 0))
+
+    def gpu_tokens(self, worker: str) -> int:
+        """Return the length of the worker's longest prefix in device pages."""
+        return self.gpu.get(worker, NO_PREFIX).tokens
+
+    def inflight_tokens(self, worker: str) -> int:
+        """Return the length of the longest prefix that the worker is prefilling."""
+        return self.inflight[worker][0].tokens if worker in self.inflight else 0
+
+    def _match_device_pages(self, index: PrefixIndex) -> None:
+        chain = self.variant.chain
+        for chunk in chain.chunks:
+            prefix = Prefix(chunk.end, chunk.hash)
+            self.gpu.update(dict.fromkeys(index.in_gpu(chunk.hash), prefix))
+            self._match_inflight(prefix, index)
+        # A match may continue for some pages into the next chunk.
+        longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
+        for parent in dict.fromkeys([Prefix(chain.full_end, chain.head), *longest, Prefix(0, chain.base)]):
+            for prefix in page_prefixes(self.request, parent, index):
+                for worker in index.in_gpu(prefix.hash):
+                    if self.gpu.get(worker, NO_PREFIX) < prefix:
+                        self.gpu[worker] = prefix
+                self._match_inflight(prefix, index)
+        for prefixes in self.inflight.values():
+            prefixes.sort(reverse=True)
+            del prefixes[_MAX_INFLIGHT_MATCHES:]
+
+    def _match_inflight(self, prefix: Prefix, index: PrefixIndex) -> None:
+        for worker, ready_ms in index.arrivals(prefix.hash).items():
+            self.inflight.setdefault(worker, []).append(Prefix(prefix.tokens, prefix.hash, ready_ms))
+
+
+def page_prefixes(request: GenerationRequest, parent: Prefix, index: PrefixIndex) -> Iterator[Prefix]:
+    """Yield the prefixes that end inside the chunk after `parent`, at lengths that some worker advertises."""
+    start = parent.tokens
+    limit = min(request.processed, start + chains.CHUNK_TOKENS - 1)
+    for end in reversed(range(start + chains.TAIL_TOKENS, limit + 1, chains.TAIL_TOKENS)):
+        if end in index.tail_ends:
+            yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end]))
+
+
+def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
+    entries = list(variant.nodes[: len(variant.chain.chunks)])
+    catalog_end = entries[-1].chunk.end if entries else 0
+    if variant.tail is not None and variant.tail.chunk.start == catalog_end:
+        entries.append(variant.tail)
+    else:
+        # Chunks reach a worker's RAM before they reach the catalog.
+        unlisted = list(variant.chain.chunks[len(entries) :])
+        while unlisted and not fleet.index.in_ram(unlisted[-1].hash):
+            unlisted.pop()
+        entries += [ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end)) for chunk in unlisted]
+    stored: list[StoredChunk] = []
+    for entry in entries:
+        copies = [_copies(entry, group, fleet) for group in variant.model.groups]
+        if stored and stored[-1].copies == copies:
+            copies = stored[-1].copies
+        stored.append(StoredChunk(entry, copies))
+    return stored
+
+
+def _copies(entry: ChunkEntry, group: LayerGroup, fleet: Fleet) -> Copies:
+    chunk = entry.chunk
+    object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
+    size = object_sizes.get(group.name) or _bytes_per_token(group) * (chunk.end - chunk.start)
+    ssd = {
+        owner
+        for replica in entry.replicas
+        if replica.group == group.name
+        and replica.state is ReplicaState.READY
+        and (owner := fleet.volume_owner(replica.volume_id))
+    }
+    return Copies(group, size, fleet.index.in_ram(chunk.hash, group.name), ssd, group.name in object_sizes)
+
+
+def _bytes_per_token(group: LayerGroup) -> int:
+    return 2 * len(group.layers) * group.kv_heads * group.head_dim * _DTYPE_BYTES.get(group.dtype, 4)

@@ -1,0 +1,173 @@
+"""The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
+
+`plan_request` is the entry point. `can_skip_lookup` and `gpu_only_plan` form a fast path that spares a continuing
+conversation the round trip to the catalog.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
+from segue.controller.protocol import Candidate, GenerationRequest, Pruned, RankedCandidate, Tier
+from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
+from segue.controller.routing.filters import FILTERS, filter_workers
+from segue.controller.routing.fleet import Fleet, PlannedPrompt
+from segue.controller.routing.match import Prefix, PrefixMatch, Variant, page_prefixes
+from segue.controller.routing.pick import favor_least_used, rank
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan
+from segue.controller.routing.score import Scorer, shortlist, worker_terms
+
+_IDLE_QUEUE_MS = 50.0  # Behind a longer queue, restoring on another worker may beat a GPU hit.
+
+
+def plan_request(
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    avoid: Collection[str] = (),
+    held: HeldPrefix | None = None,
+) -> Plan:
+    """Rank the ways to run a request, or explain why there is none.
+
+    Args:
+        request: The request, including any tokens generated before a resume.
+        variants: The prompt hashed for each variant of the requested model; empty if the model is unknown.
+        fleet: The router's view of the workers.
+        now_ms: The router's clock.
+        avoid: Workers that recently failed this request. They rank last.
+        held: The prefix for which the request has already waited, if any.
+    """
+    if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
+        return preferred
+    knobs = fleet.knobs
+    pruned: Counter[str] = Counter()
+    scorers: dict[str, Scorer] = {}
+    candidates: list[Candidate] = []
+    tiebreak = DEFAULT_TIEBREAK
+    for variant in variants:
+        match = PrefixMatch(request, variant, fleet)
+
+        # Filter.
+        views, rejected = filter_workers(fleet.views().values(), match)
+        pruned.update(rejected)
+        if not views:
+            continue
+
+        # Score.
+        workers = worker_terms(views, match.prompt_tokens, now_ms)
+        if not scorers:
+            fastest = min([terms.prefill_ms_per_token for terms in workers])
+            tiebreak = initial_tiebreak(match, held, fastest, knobs.coalesce_min_prefill_ms)
+        shortlisted = shortlist(workers, match, knobs.shortlist_size, avoid, tiebreak.key or request.request_id)
+        pruned["shortlist"] += len(workers) - len(shortlisted)
+        scorer = scorers[match.fingerprint] = Scorer(match, fleet, now_ms, pruned)
+        for terms in shortlisted:
+            candidates += scorer.candidates(terms)
+    if not candidates:
+        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned))
+
+    # Pick.
+    ranked = rank(request.request_id, candidates, avoid, tiebreak)
+    kept = ranked[: knobs.max_ranked]
+    pruned["rank"] += len(ranked) - len(kept)
+
+    # Hold or spread the request if it is part of a prefix burst.
+    fingerprint = ranked[0].fingerprint
+    same_variant = [candidate for candidate in ranked if candidate.fingerprint == fingerprint]
+    policy = BurstPolicy(scorers[fingerprint].match, same_variant, held, fleet, now_ms)
+    burst, hold = policy.burst(tiebreak), policy.hold()
+    if hold is not None:
+        pruned["held"] += sum(candidate.cached_tokens < hold.tokens for candidate in same_variant)
+    elif burst is not None and (spread := policy.spread(burst)):
+        kept = _distinct_workers_first(ranked)[: knobs.max_ranked]
+        tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
+
+    chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
+    fleet.remember_plan(request.request_id, PlannedPrompt(chunks, burst))
+    # Only the kept candidates are recorded, so the final order must follow from them alone.
+    kept = rank(request.request_id, kept, avoid, tiebreak)
+    offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
+    return Plan(offers, _pruned_counts(pruned), hold=hold, leads=policy.leads(), tiebreak=tiebreak)
+
+
+def can_skip_lookup(
+    request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
+) -> bool:
+    """Return whether an idle worker has all but part of a chunk in GPU pages, so the catalog could add little."""
+    # Every worker soon holds the chat template's first pages; that must not hide a short conversation's stored tail.
+    min_tokens = max(TAIL_TOKENS, request.processed - CHUNK_TOKENS + 1, request.processed // 2)
+    full_chunks = Prefix(variant.chain.full_end, variant.chain.head)
+    holders = (
+        fleet.views()[worker]
+        for prefix in (full_chunks, *page_prefixes(request, full_chunks, fleet.index))
+        if prefix.tokens >= min_tokens
+        for worker in fleet.index.in_gpu(prefix.hash)
+        if worker not in avoid
+    )
+    return any(not view.draining and view.queue_ms(now_ms) <= _IDLE_QUEUE_MS for view in holders)
+
+
+def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]) -> Plan | None:
+    """Reduce a plan made without a catalog lookup to its GPU hits. Return None if that would change its choice."""
+    hits = [option.candidate for option in plan.ranked if option.candidate.tier is Tier.GPU]
+    # Removing candidates can move the edge of the near tie, so the hits are ranked again.
+    ranked = rank(request.request_id, hits, avoid, plan.tiebreak)
+    if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
+        return None
+    return Plan(tuple(map(RankedCandidate, ranked)), plan.pruned, partial=True, tiebreak=plan.tiebreak)
+
+
+def _plan_on_preferred_worker(
+    request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float, avoid: Collection[str]
+) -> Plan | None:
+    """Return a plan for the worker that has just computed the input, if there is one and it passes the filters."""
+    view = fleet.views().get(request.preferred_worker)
+    if view is None or view.worker in avoid:
+        return None
+    for variant in variants:
+        match = PrefixMatch(request, variant, fleet)
+        views, _ = filter_workers([view], match)
+        if not views:
+            continue
+        pruned = Counter({"not-preferred": len(fleet.views()) - 1})
+        scorer = Scorer(match, fleet, now_ms, pruned)
+        (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
+        if ranked := rank(request.request_id, list(scorer.candidates(terms))):
+            fleet.remember_plan(request.request_id, PlannedPrompt({match.fingerprint: variant.chain.chunks}, None))
+            return Plan(tuple(map(scorer.with_chain, ranked)), _pruned_counts(pruned), partial=True)
+    return None
+
+
+def _distinct_workers_first(ranked: Sequence[Candidate]) -> list[Candidate]:
+    """Move each worker's best candidate to the front, so that truncation keeps as many workers as possible."""
+    best: dict[str, Candidate] = {}
+    for candidate in ranked:
+        best.setdefault(candidate.worker, candidate)
+    return [*best.values(), *(candidate for candidate in ranked if best[candidate.worker] is not candidate)]
+
+
+def _pruned_counts(pruned: Counter[str]) -> tuple[Pruned, ...]:
+    return tuple(Pruned(reason, count) for reason, count in sorted(pruned.items()) if count)
+
+
+def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected: Counter[str]) -> Obstacle:
+    """Explain an empty plan from the number of workers that each filter rejected."""
+    if not variants:
+        detail = f"model {request.model!r} is not known: list the served names with ListModels"
+        return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
+    tokens = len(request.tokens) + request.max_new_tokens
+    max_context = max(variant.model.max_context for variant in variants)
+    if max_context and tokens > max_context:
+        detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"
+        return Obstacle(ObstacleKind.TOO_LONG, detail)
+    workers = rejected.total()
+    if not workers:
+        return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
+    if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
+        detail = f"{tokens} tokens (prompt plus output) exceed what any of {workers} workers can hold: shorten either"
+        return Obstacle(ObstacleKind.TOO_LONG, detail)
+    reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(rejected.items()) if count)
+    return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has room now ({reasons})")

@@ -1,0 +1,120 @@
+"""The cost of restoring a prompt's KV cache to one worker from RAM, SSD, peers or the object store.
+
+Chunks are stored per layer group, and each group is read from the cheapest tier that has it. A prefix can be restored
+if every full-attention group has all its chunks and every sliding-window group has the chunks inside its window.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from heapq import heappop, heappush
+
+from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
+from segue.controller.protocol import Tier
+from segue.controller.routing.fleet import Fleet, WorkerView
+from segue.controller.routing.match import Copies, PrefixMatch, StoredChunk
+
+_MAX_PEER_HINTS = 4
+_MISSING = Tier.NONE
+
+
+@dataclass(slots=True)
+class Restore:
+    """One way to extend a worker's prefix from storage.
+
+    Attributes:
+        tokens: Length of the prefix after the restore.
+        prefix_hash: Hash of its last chunk.
+        tier: The farthest tier that is read.
+        size: Bytes to read.
+        load_ms: Time to bring them into host memory.
+    """
+
+    tokens: int
+    prefix_hash: str
+    tier: Tier
+    size: int
+    load_ms: float
+
+
+def possible_restores(match: PrefixMatch, view: WorkerView, resident_tokens: int) -> Iterator[Restore]:
+    """Yield every prefix that the worker can restore on top of `resident_tokens` in its pages, shortest first."""
+    bytes_by_tier: dict[Tier, int] = {}
+    windowed: list[tuple[int, Tier, int]] = []  # A heap of (prefix length that no longer needs the read, tier, bytes).
+    groups: list[Copies] = []
+    reads: list[tuple[Tier, int, int]] = []
+    for stored in match.stored[_chunks_up_to(match, resident_tokens) :]:
+        chunk = stored.entry.chunk
+        if stored.copies is not groups:
+            groups = stored.copies
+            reads = [(_cheapest_source(copies, view), copies.size, copies.group.window) for copies in groups]
+        for tier, size, window in reads:
+            if window:
+                heappush(windowed, (chunk.end + window, tier, size))
+            elif tier is _MISSING:
+                return
+            bytes_by_tier[tier] = bytes_by_tier.get(tier, 0) + size
+        while windowed and windowed[0][0] <= chunk.end:
+            _, tier, size = heappop(windowed)
+            bytes_by_tier[tier] -= size
+            if not bytes_by_tier[tier]:
+                del bytes_by_tier[tier]
+        if bytes_by_tier and _MISSING not in bytes_by_tier and chunk.end < match.prompt_tokens:
+            load_ms, total_size = 0.0, 0
+            for tier, size in bytes_by_tier.items():
+                load_ms += view.costs.transfer_ms(tier, size)
+                total_size += size
+            yield Restore(chunk.end, chunk.hash, max(bytes_by_tier), total_size, load_ms)
+
+
+def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
+    in_ram, on_ssd = view.worker in copies.ram, view.worker in copies.ssd
+    available = {
+        Tier.RAM: in_ram,
+        Tier.SSD: on_ssd,
+        Tier.PEER: len(copies.ram) + len(copies.ssd) > in_ram + on_ssd,
+        Tier.OBJECT: copies.in_object_store,
+    }
+    return next((tier for tier in view.costs.source_tiers if available[tier]), _MISSING)
+
+
+class OfferChains:
+    """Builds the list of chunks that an offer tells its worker to restore.
+
+    The catalog lists only copies on SSD. Peers that hold a chunk in RAM are added here as replicas without a content
+    id, so that the worker knows where to fetch it.
+    """
+
+    def __init__(self, match: PrefixMatch, fleet: Fleet) -> None:
+        self._match = match
+        self._fleet = fleet
+        self._hinted: dict[str, ChunkEntry] = {}
+
+    def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
+        """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
+        match = self._match
+        chunks = match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]
+        return tuple([self._entry(stored, worker) for stored in chunks])
+
+    def _entry(self, stored: StoredChunk, worker: str) -> ChunkEntry:
+        entry, chunk = stored.entry, stored.entry.chunk
+        holders = self._fleet.index.in_ram(chunk.hash)
+        if not holders or worker in holders:
+            return entry
+        if chunk.hash not in self._hinted:
+            self._hinted[chunk.hash] = ChunkEntry(chunk, (*entry.replicas, *self._peer_hints(stored.copies)))
+        return self._hinted[chunk.hash]
+
+    def _peer_hints(self, groups: Sequence[Copies]) -> Iterator[Replica]:
+        for copies in groups:
+            for peer in sorted(copies.ram)[:_MAX_PEER_HINTS]:
+                volume_id = self._fleet.views()[peer].heartbeat.node
+                if volume_id and peer not in copies.ssd:
+                    yield Replica(volume_id, copies.group.name, ReplicaState.READY, "")
+
+
+def _chunks_up_to(match: PrefixMatch, tokens: int) -> int:
+    """Return the number of stored chunks that end at or before this position."""
+    return bisect_right(match.stored, tokens, key=lambda stored: stored.entry.chunk.end)

@@ -1,0 +1,163 @@
+"""Encodes and decodes the payloads of tunnels: router to worker (`TunnelCodec`) and ingress to router (`AttachCodec`).
+
+Invalid bytes raise `WireError`. A message of an unknown type decodes to `UnknownMessage` instead, so that different
+versions can share a tunnel during a rollout.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, cast
+
+from google.protobuf.message import DecodeError, Message
+
+from segue.contracts.v1 import router_pb2, worker_pb2
+from segue.controller import protocol
+from segue.controller.errors import LocalOnlyError, WireError
+from segue.controller.protocol import AttachValue, Delivery, TunnelValue
+from segue.controller.wire.convert import fill_proto, from_proto
+
+# The name of each type's field in the envelope's oneof.
+_TUNNEL_FIELDS: dict[type, str] = {
+    protocol.Offer: "offer",
+    protocol.Cancel: "cancel",
+    protocol.OfferReply: "offer_reply",
+    protocol.Delta: "delta",
+    protocol.Result: "result",
+    protocol.Heartbeat: "heartbeat",
+    protocol.SnapshotRequest: "snapshot_request",
+    protocol.ElectTunnel: "elect",
+}
+_DELIVERY_FIELDS: dict[type, str] = {
+    protocol.TokensDelivery: "tokens",
+    protocol.CompletedDelivery: "completed",
+    protocol.ErrorDelivery: "error",
+    protocol.CancelledDelivery: "cancelled",
+}
+_TUNNEL_TYPES = {name: kind for kind, name in _TUNNEL_FIELDS.items()}
+_DELIVERY_TYPES = {name: kind for kind, name in _DELIVERY_FIELDS.items()}
+
+
+def delivery_to_proto(delivery: Delivery) -> router_pb2.Delivery:
+    """Wrap a delivery in its envelope. Raises `EncodingError` if it cannot be encoded."""
+    message = router_pb2.Delivery()
+    _fill_delivery(message, delivery)
+    return message
+
+
+def _fill_delivery(message: router_pb2.Delivery, delivery: Delivery) -> None:
+    name = _DELIVERY_FIELDS.get(type(delivery))
+    if name is None:
+        raise LocalOnlyError("Delivery", delivery)
+    if type(delivery.request_id) is not str:
+        raise LocalOnlyError(f"{type(delivery).__name__}.request_id", delivery.request_id)
+    message.request_id = delivery.request_id
+    fill_proto(getattr(message, name), delivery)
+
+
+def delivery_from_proto(message: router_pb2.Delivery) -> Delivery:
+    """Unwrap a delivery. Raises `WireError` if its type is unknown to this version."""
+    name = message.WhichOneof("event")
+    if name is None:
+        raise WireError("unknown-delivery", f"request {message.request_id}")
+    delivery: Delivery = from_proto(_DELIVERY_TYPES[name], getattr(message, name), request_id=message.request_id)
+    return delivery
+
+
+class TunnelCodec:
+    """Codec between router and worker. `counts` has the number of invalid and unknown messages by reason."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+
+    def encode(self, value: TunnelValue) -> bytes:
+        """Serialize `value` as a `TunnelMessage`. Raises `EncodingError` with the path of the offending field."""
+        if type(value) is protocol.UnknownMessage:
+            return value.data
+        name = _TUNNEL_FIELDS.get(type(value))
+        if name is None:
+            raise LocalOnlyError(f"TunnelMessage.{type(value).__name__}", value)
+        message = worker_pb2.TunnelMessage()
+        fill_proto(getattr(message, name), value)
+        return message.SerializeToString(deterministic=True)
+
+    def decode(self, data: bytes) -> TunnelValue:
+        """Parse and validate a `TunnelMessage`. Raises `WireError` if it is invalid."""
+        try:
+            return self._decode(data)
+        except WireError as error:
+            self.counts[error.reason] += 1
+            raise
+
+    def _decode(self, data: bytes) -> TunnelValue:
+        message = worker_pb2.TunnelMessage()
+        _parse(message, data)
+        name = message.WhichOneof("message")
+        if name is None:
+            self.counts["unknown-type"] += 1
+            return protocol.UnknownMessage(bytes(data))
+        body: Any = from_proto(_TUNNEL_TYPES[name], getattr(message, name))
+        if hasattr(body, "assignment") and not (body.assignment.request_id and body.assignment.attempt):
+            raise WireError("no-assignment", name)
+        if name == "offer":
+            if not body.request.tokens:
+                raise WireError("no-tokens", body.assignment.request_id)
+            if body.request.request_id != body.assignment.request_id:
+                raise WireError("other-request", body.assignment.request_id)
+            if not 1 <= body.request.output_start <= len(body.request.tokens):
+                raise WireError("output-start", str(body.request.output_start))
+        if name == "heartbeat" and not body.worker:
+            raise WireError("no-worker", name)
+        return cast(TunnelValue, body)
+
+
+class AttachCodec:
+    """Codec between ingress and router. `counts` has the number of invalid and unknown messages by reason."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+
+    def encode(self, value: AttachValue) -> bytes:
+        """Serialize `value` as an `AttachMessage`. Raises `EncodingError` with the path of the offending field."""
+        message = router_pb2.AttachMessage()
+        match value:
+            case protocol.UnknownMessage():
+                return value.data
+            case protocol.Submission():
+                fill_proto(message.submit, value)
+            case protocol.CancelRequest():
+                fill_proto(message.cancel, value)
+            case _:
+                _fill_delivery(message.delivery, value)
+        return message.SerializeToString(deterministic=True)
+
+    def decode(self, data: bytes) -> AttachValue:
+        """Parse and validate an `AttachMessage`. Raises `WireError` if it is invalid."""
+        try:
+            return self._decode(data)
+        except WireError as error:
+            self.counts[error.reason] += 1
+            raise
+
+    def _decode(self, data: bytes) -> AttachValue:
+        message = router_pb2.AttachMessage()
+        _parse(message, data)
+        match message.WhichOneof("message"):
+            case "submit":
+                if not message.submit.request.request_id:
+                    raise WireError("no-request-id")
+                return from_proto(protocol.Submission, message.submit)
+            case "cancel":
+                return from_proto(protocol.CancelRequest, message.cancel)
+            case "delivery":
+                return delivery_from_proto(message.delivery)
+            case _:
+                self.counts["unknown-type"] += 1
+                return protocol.UnknownMessage(bytes(data))
+
+
+def _parse(message: Message, data: bytes) -> None:
+    try:
+        message.ParseFromString(data)
+    except DecodeError as error:
+        raise WireError("malformed", f"{len(data)} bytes") from error

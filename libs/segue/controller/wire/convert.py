@@ -1,0 +1,210 @@
+"""Converts the controller's frozen dataclasses to and from the protobuf messages that they mirror.
+
+A dataclass and its message have the same field names, so one loop over the fields converts every type. A field that
+exists on only one side fails at import.
+
+Encoding is strict: each value must have exactly its declared type, which keeps process-local objects off the wire.
+Decoding tolerates enum numbers from newer versions.
+"""
+
+from __future__ import annotations
+
+import typing
+from dataclasses import fields, is_dataclass
+from enum import IntEnum
+from functools import lru_cache
+from typing import Any, Literal, TypeVar
+
+from google.protobuf.message import Message
+
+from segue.contracts.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
+from segue.controller import catalog_facts, protocol
+from segue.controller.errors import EncodingError, LocalOnlyError
+
+T = TypeVar("T")
+
+
+PROTOS: dict[type, type[Message]] = {
+    protocol.Sampling: common_pb2.Sampling,
+    protocol.TraceContext: common_pb2.TraceContext,
+    protocol.GenerationRequest: common_pb2.GenerationRequest,
+    protocol.AssignmentId: common_pb2.AssignmentId,
+    protocol.TierTokens: common_pb2.TierTokens,
+    protocol.Usage: common_pb2.Usage,
+    protocol.Timings: common_pb2.Timings,
+    protocol.TokenLogprobs: common_pb2.TokenLogprobs,
+    protocol.PromptLogprobs: common_pb2.PromptLogprobs,
+    protocol.Candidate: common_pb2.Candidate,
+    protocol.Offer: worker_pb2.Offer,
+    protocol.Cancel: worker_pb2.Cancel,
+    protocol.Pages: worker_pb2.Pages,
+    protocol.Load: worker_pb2.Load,
+    protocol.OfferReply: worker_pb2.OfferReply,
+    protocol.Delta: worker_pb2.Delta,
+    protocol.Result: worker_pb2.Result,
+    protocol.Resident: worker_pb2.Resident,
+    protocol.Gone: worker_pb2.Gone,
+    protocol.PrefillCost: worker_pb2.PrefillCost,
+    protocol.DecodeCost: worker_pb2.DecodeCost,
+    protocol.TierCost: worker_pb2.TierCost,
+    protocol.Heartbeat: worker_pb2.Heartbeat,
+    protocol.SnapshotRequest: worker_pb2.SnapshotRequest,
+    protocol.ElectTunnel: worker_pb2.ElectTunnel,
+    protocol.Pruned: router_pb2.Pruned,
+    protocol.Submission: router_pb2.GenerateRequest,
+    protocol.CancelRequest: router_pb2.CancelRequest,
+    protocol.TokensDelivery: router_pb2.TokensDelivery,
+    protocol.AttemptReport: router_pb2.AttemptReport,
+    protocol.Served: router_pb2.Served,
+    protocol.CompletedDelivery: router_pb2.CompletedDelivery,
+    protocol.ErrorDelivery: router_pb2.ErrorDelivery,
+    protocol.CancelledDelivery: router_pb2.CancelledDelivery,
+    catalog_facts.LayerGroup: catalog_pb2.LayerGroup,
+    catalog_facts.Model: catalog_pb2.Model,
+    catalog_facts.Endpoint: catalog_pb2.Endpoint,
+    catalog_facts.Receipt: catalog_pb2.Receipt,
+    catalog_facts.Replica: catalog_pb2.Replica,
+    catalog_facts.Chunk: catalog_pb2.Chunk,
+    catalog_facts.ChunkEntry: catalog_pb2.ChunkEntry,
+}
+
+_Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map"]
+
+
+def to_proto(value: object) -> Message:
+    """Return the protobuf message that mirrors `value`.
+
+    Raises:
+        LocalOnlyError: If `value` is not a protocol value, or one of its fields has the wrong type.
+        EncodingError: If a number or string does not fit its protobuf field.
+    """
+    if type(value) not in PROTOS:
+        raise LocalOnlyError(type(value).__name__, value)
+    message = PROTOS[type(value)]()
+    fill_proto(message, value)
+    return message
+
+
+def fill_proto(message: Message, value: object) -> None:
+    """Copy `value` into an empty message, such as a field of an envelope. Raises like `to_proto`."""
+    _fill(message, value, type(value), type(value).__name__)
+
+
+def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
+    """Build the dataclass `kind` from `message`. `envelope` supplies the fields that are stored outside of it."""
+    # Most fields of most messages are unset, and reading an unset repeated or message field is slow.
+    values = _UNSET[kind] | envelope
+    for descriptor, value in message.ListFields():
+        name, layout, item_type = _FIELDS_BY_DESCRIPTOR[descriptor]
+        if layout == "scalar":
+            values[name] = value
+        elif layout == "message":
+            values[name] = from_proto(item_type, value)
+        elif layout == "scalars":
+            values[name] = tuple(value[:])  # Slicing is faster than iterating.
+        elif layout == "enum":
+            values[name] = _enum_member(item_type, value)
+        elif layout == "messages":
+            values[name] = tuple([from_proto(item_type, item) for item in value[:]])
+        else:
+            values[name] = tuple(sorted(value.items()))
+    return kind(**values)
+
+
+@lru_cache(maxsize=256)
+def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
+    try:
+        return kind(number)
+    except ValueError:
+        return protocol.StatusCode.INTERNAL if kind is protocol.StatusCode else kind(0)
+
+
+def _fill(message: Message, source: object, kind: type, path: str) -> None:
+    if type(source) is not kind:
+        raise LocalOnlyError(path, source)
+    message.SetInParent()  # Selects the oneof case even if the message has no fields.
+    unset = _UNSET[kind]
+    for name, (layout, item_type) in _FIELDS[kind].items():
+        value = getattr(source, name)
+        # Equality would let a zero of the wrong type pass. An unset `StatusCode` reads as INTERNAL, which is not zero.
+        if value is unset[name] and layout != "enum":
+            continue
+        try:
+            if layout in ("scalar", "enum"):
+                if type(value) not in _ACCEPTED_TYPES.get(item_type, (item_type,)):
+                    raise LocalOnlyError(f"{path}.{name}", value)
+                if value:  # Zero values are already the protobuf default.
+                    setattr(message, name, value)
+            elif layout == "message":
+                _fill(getattr(message, name), value, item_type, f"{path}.{name}")
+            elif type(value) is not tuple:
+                raise LocalOnlyError(f"{path}.{name}", value)
+            elif value:
+                _fill_repeated(getattr(message, name), value, layout, item_type, f"{path}.{name}")
+        except EncodingError:
+            raise
+        except (ValueError, TypeError) as error:
+            raise EncodingError(f"{path}.{name}", f"does not fit its protobuf field: {error}") from error
+
+
+def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_type: type, path: str) -> None:
+    if layout == "messages":
+        for index, item in enumerate(items):
+            _fill(target.add(), item, item_type, f"{path}[{index}]")
+    elif layout == "scalars":
+        # Prompts can have 100,000 tokens, so avoid a Python-level loop unless a type is wrong.
+        if wrong_types := set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,))):
+            index = next(index for index, item in enumerate(items) if type(item) in wrong_types)
+            raise LocalOnlyError(f"{path}[{index}]", items[index])
+        target.extend(items)
+    else:
+        for index, pair in enumerate(items):
+            if type(pair) is not tuple or tuple(map(type, pair)) not in ((int, float), (int, int)):
+                raise LocalOnlyError(f"{path}[{index}]", pair)
+        target.update(items)
+
+
+def _describe_fields(kind: type) -> dict[str, tuple[_Layout, Any]]:
+    """Return the layout and item type of each field, after checking that the proto has the same fields."""
+    hints = typing.get_type_hints(kind)
+    if kind in typing.get_args(protocol.Delivery):
+        del hints["request_id"]  # Stored in the `Delivery` envelope.
+    if mismatched := set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name):
+        raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
+    return {name: _layout(hint) for name, hint in hints.items()}
+
+
+def _layout(hint: Any) -> tuple[_Layout, Any]:
+    if typing.get_origin(hint) is tuple:
+        item_type = typing.get_args(hint)[0]
+        if typing.get_origin(item_type) is tuple:
+            return "map", tuple  # Sorted (int, float) pairs, as in `logit_bias`.
+        return ("messages" if is_dataclass(item_type) else "scalars"), item_type
+    if is_dataclass(hint):
+        return "message", hint
+    return ("enum" if issubclass(hint, IntEnum) else "scalar"), hint
+
+
+def _unset_values(kind: type) -> dict[str, Any]:
+    """Return the value that each field has if the message does not set it."""
+    defaults = {field.name: field.default for field in fields(kind)}
+    values: dict[str, Any] = {}
+    for name, (layout, item_type) in _FIELDS[kind].items():
+        if layout == "message":
+            empty = item_type(**_unset_values(item_type))
+            values[name] = defaults[name] if defaults[name] == empty else empty  # `_fill` compares by identity.
+        elif layout == "enum":
+            values[name] = _enum_member(item_type, 0)
+        else:
+            values[name] = item_type() if layout == "scalar" else ()
+    return values
+
+
+_ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
+_FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}
+_UNSET = {kind: _unset_values(kind) for kind in PROTOS}
+_FIELDS_BY_DESCRIPTOR = {
+    descriptor: (descriptor.name, *_FIELDS[kind][descriptor.name])
+    for kind, proto in PROTOS.items()
+    for descriptor in proto.DESCRIPTOR.fields
+}

@@ -1,0 +1,94 @@
+"""Outputs of `WorkerMachine`: commands for the engine and messages for routers. The interpreter applies them in
+order.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.controller.protocol import AssignmentId, Delta, GenerationRequest, Offer, OfferReply, Result
+
+
+@dataclass(frozen=True, slots=True)
+class Reserve:
+    """Atomically reserve KV cache capacity for the offer's input and maximum output.
+
+    The interpreter must answer with `ReservationMade` or `ReservationRefused`. The reservation also protects the cached
+    prefix from eviction. `offer.candidate` has the prefix that the router expects to be cached.
+    """
+
+    offer: Offer
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """Send the answer to an offer on the tunnel that delivered the offer."""
+
+    tunnel: int
+    reply: OfferReply
+
+
+@dataclass(frozen=True, slots=True)
+class StartRestore:
+    """Load the chunks of `offer.chain` that follow the first `resident_tokens` into the reserved capacity.
+
+    The interpreter must answer with `RestoreDone` or `RestoreFailed`, or with `Quiesced` after a `Stop`.
+    """
+
+    offer: Offer
+    resident_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class StartRun:
+    """Submit the request to the engine, which prefills `request.tokens[cached_tokens:]` and then decodes.
+
+    The expected events are `LaneGranted` (optional), `PrefillDone`, any number of `TokensSampled`, `Finished` or
+    `RunFailed`, and finally `Quiesced`.
+    """
+
+    assignment: AssignmentId
+    request: GenerationRequest
+    cached_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """Stop the restore or run after its current step. The interpreter must always answer with `Quiesced`."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class EmitDelta:
+    """Send generated tokens to the router."""
+
+    tunnel: int
+    delta: Delta
+
+
+@dataclass(frozen=True, slots=True)
+class EmitResult:
+    """Send the assignment's final message to the router and close its route."""
+
+    tunnel: int
+    result: Result
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Release a reservation, exactly once. Computed pages stay in the prefix cache and become evictable."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """The drain is complete. `cancelled` counts the assignments that outlasted the grace period."""
+
+    cancelled: int
+
+
+WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitResult | Release | Drained

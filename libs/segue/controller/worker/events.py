@@ -1,0 +1,199 @@
+"""Inputs of `WorkerMachine`.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+Offers, cancels and lost tunnels come from the network and may be late or duplicated. The other events come from the
+worker's own engine and restore code, and must follow the transition table in `machine`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.controller.protocol import (
+    NO_PROMPT_LOGPROBS,
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    FinishReason,
+    Offer,
+    Pages,
+    PromptLogprobs,
+    TierTokens,
+    TokenLogprobs,
+)
+
+NO_PAGES = Pages()
+
+
+@dataclass(frozen=True, slots=True)
+class OfferReceived:
+    """A router's offer arrived.
+
+    Attributes:
+        tunnel: The interpreter's id of the tunnel or direct call that delivered the offer.
+        queue_ms: The worker's current estimate of how long a new request would wait to be scheduled.
+        pages: The current page counts, which are reported in the reply.
+    """
+
+    offer: Offer
+    tunnel: int
+    queue_ms: float = 0.0
+    pages: Pages = NO_PAGES
+
+
+@dataclass(frozen=True, slots=True)
+class CancelReceived:
+    """A router cancelled an assignment."""
+
+    cancel: Cancel
+
+
+@dataclass(frozen=True, slots=True)
+class ReservationMade:
+    """`Reserve` succeeded. The first `resident_tokens` tokens are already cached on the device."""
+
+    assignment: AssignmentId
+    resident_tokens: int
+    queue_ms: float = 0.0
+    pages: Pages = NO_PAGES
+
+
+@dataclass(frozen=True, slots=True)
+class ReservationRefused:
+    """`Reserve` failed and reserved nothing. `reason` is INSUFFICIENT_PAGES or PREFIX_GONE."""
+
+    assignment: AssignmentId
+    reason: DeclineReason
+    detail: str = ""
+    queue_ms: float = 0.0
+    pages: Pages = NO_PAGES
+
+
+@dataclass(frozen=True, slots=True)
+class FetchStarted:
+    """The restore stopped queueing and began to read. This event is optional and only affects timings."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreDone:
+    """The restore finished. `cached_tokens` is the length of the whole prefix that is now on the device."""
+
+    assignment: AssignmentId
+    cached_tokens: int
+    restored: tuple[TierTokens, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreFailed:
+    """A chunk was missing, corrupt or too slow. The tokens after `cached_tokens` will be prefilled."""
+
+    assignment: AssignmentId
+    cached_tokens: int
+    restored: tuple[TierTokens, ...] = ()
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LaneGranted:
+    """The request got a lane (a slot in the batch) and prefill began. This event is optional."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillDone:
+    """The engine has processed the whole input.
+
+    Attributes:
+        computed_tokens: Input tokens that were computed rather than found in the cache. At least 1.
+        first_token_ms: The part of the time since `LaneGranted` to report as the first decode step, because the last
+            prefill step also samples the first token.
+        queued_ms: The part of that time to report as queueing, because the batch spent it on earlier prompts.
+    """
+
+    assignment: AssignmentId
+    computed_tokens: int
+    first_token_ms: float = 0.0
+    queued_ms: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class TokensSampled:
+    """One engine step generated these tokens."""
+
+    assignment: AssignmentId
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """Generation ended normally. `Quiesced` follows."""
+
+    assignment: AssignmentId
+    finish_reason: FinishReason
+
+
+@dataclass(frozen=True, slots=True)
+class RunFailed:
+    """The engine failed the request. `Quiesced` follows."""
+
+    assignment: AssignmentId
+    error: str
+    invalid: bool = False  # The request itself is at fault, so no other worker should try it.
+
+
+@dataclass(frozen=True, slots=True)
+class Quiesced:
+    """No kernel or copy uses the assignment's pages any more, so they can be released."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class TunnelLost:
+    """A tunnel broke, which cancels its assignments."""
+
+    tunnel: int
+
+
+@dataclass(frozen=True, slots=True)
+class DrainRequested:
+    """The worker must stop accepting offers. `Drained` is emitted when the last assignment has ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class DrainExpired:
+    """The drain's grace period ended, which cancels the remaining assignments."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restarted:
+    """The worker has a new epoch, and all earlier assignments are void."""
+
+    epoch: int
+
+
+WorkerEvent = (
+    OfferReceived
+    | CancelReceived
+    | ReservationMade
+    | ReservationRefused
+    | FetchStarted
+    | RestoreDone
+    | RestoreFailed
+    | LaneGranted
+    | PrefillDone
+    | TokensSampled
+    | Finished
+    | RunFailed
+    | Quiesced
+    | TunnelLost
+    | DrainRequested
+    | DrainExpired
+    | Restarted
+)

@@ -1,0 +1,542 @@
+"""The worker's state machine: admission, execution and cancellation of assignments, without I/O.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+An assignment is one attempt to run a request on this worker. `WorkerMachine.handle` takes an event and the time, and
+returns effects for the interpreter to apply in order. An offer that passes the admission checks goes through:
+
+    RESERVING -> [RESTORING] -> QUEUED -> [PREFILLING] -> DECODING -> ENDING -> GONE
+        |             |___________|____________|_____________|
+        | cancel                        | cancel
+        v                               v
+      VOIDED -> GONE                  FENCED -> GONE
+
+A cancel comes from the router, a lost tunnel, a newer attempt of the same request, or the end of a drain. It stops
+output at once, but the pages stay reserved until the engine reports `Quiesced`. Releasing them under a running kernel
+or copy would be a use after free.
+
+`TABLE` lists the legal transitions. A local event without a row is a bug and raises, unless the assignment has already
+ended or been cancelled. Late events are normal then, and are ignored and counted (fenced).
+
+Whatever routers and tunnels do, the machine guarantees:
+
+- Every offer gets one reply and, if accepted, one result, unless a lost tunnel or an early cancel prevents it.
+- Every reservation is released exactly once, after the operation on its pages has quiesced.
+- After a cancel, the only message sent for the assignment is its CANCELLED result.
+- A failed restore falls back to prefill and does not fail the request.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from enum import StrEnum
+
+from segue.controller.errors import ControllerBugError
+from segue.controller.fences import Fence, WorkerFence
+from segue.controller.knobs import WORKER_KNOBS, WorkerKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    Delta,
+    FinishReason,
+    Load,
+    Offer,
+    OfferReply,
+    Pages,
+    Result,
+    ResultStatus,
+    TierTokens,
+    Timings,
+    Usage,
+)
+from segue.controller.worker.effects import (
+    Drained,
+    EmitDelta,
+    EmitResult,
+    Release,
+    Reply,
+    Reserve,
+    StartRestore,
+    StartRun,
+    Stop,
+    WorkerEffect,
+)
+from segue.controller.worker.events import (
+    CancelReceived,
+    DrainExpired,
+    DrainRequested,
+    FetchStarted,
+    Finished,
+    LaneGranted,
+    OfferReceived,
+    PrefillDone,
+    Quiesced,
+    ReservationMade,
+    ReservationRefused,
+    Restarted,
+    RestoreDone,
+    RestoreFailed,
+    RunFailed,
+    TokensSampled,
+    TunnelLost,
+    WorkerEvent,
+)
+
+
+class Phase(StrEnum):
+    """The state of an assignment."""
+
+    RESERVING = "reserving"
+    VOIDED = "voided"  # Cancelled while the reservation is pending.
+    RESTORING = "restoring"
+    QUEUED = "queued"
+    PREFILLING = "prefilling"
+    DECODING = "decoding"
+    ENDING = "ending"  # The result is sent, but the engine may still use the pages.
+    FENCED = "fenced"  # Cancelled, but the engine or a restore may still use the pages.
+    GONE = "gone"
+
+
+class Trigger(StrEnum):
+    """The cause of a transition."""
+
+    RESERVED = "reserved"
+    REFUSED = "refused"
+    FETCH_STARTED = "fetch-started"
+    RESTORED = "restored"
+    RESTORE_FAILED = "restore-failed"
+    LANE_GRANTED = "lane-granted"
+    PREFILLED = "prefilled"
+    TOKENS = "tokens"
+    FINISHED = "finished"
+    RUN_FAILED = "run-failed"
+    QUIESCED = "quiesced"
+    CANCEL = "cancel"
+    TUNNEL_LOST = "tunnel-lost"
+
+
+RUNNING = (Phase.RESTORING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
+
+# (current phase, trigger) -> the phases that may follow.
+TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
+    (Phase.RESERVING, Trigger.RESERVED): frozenset({Phase.RESTORING, Phase.QUEUED}),
+    (Phase.RESERVING, Trigger.REFUSED): frozenset({Phase.GONE}),
+    (Phase.VOIDED, Trigger.RESERVED): frozenset({Phase.GONE}),
+    (Phase.VOIDED, Trigger.REFUSED): frozenset({Phase.GONE}),
+    (Phase.RESTORING, Trigger.FETCH_STARTED): frozenset({Phase.RESTORING}),
+    (Phase.RESTORING, Trigger.RESTORED): frozenset({Phase.QUEUED}),
+    (Phase.RESTORING, Trigger.RESTORE_FAILED): frozenset({Phase.QUEUED}),
+    (Phase.QUEUED, Trigger.LANE_GRANTED): frozenset({Phase.PREFILLING}),
+    (Phase.QUEUED, Trigger.PREFILLED): frozenset({Phase.DECODING}),
+    (Phase.PREFILLING, Trigger.PREFILLED): frozenset({Phase.DECODING}),
+    (Phase.DECODING, Trigger.TOKENS): frozenset({Phase.DECODING}),
+    (Phase.DECODING, Trigger.FINISHED): frozenset({Phase.ENDING}),
+    **{
+        (phase, Trigger.RUN_FAILED): frozenset({Phase.ENDING})
+        for phase in (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
+    },
+    (Phase.RESERVING, Trigger.CANCEL): frozenset({Phase.VOIDED}),
+    (Phase.RESERVING, Trigger.TUNNEL_LOST): frozenset({Phase.VOIDED}),
+    **{
+        (phase, trigger): frozenset({Phase.FENCED})
+        for phase in RUNNING
+        for trigger in (Trigger.CANCEL, Trigger.TUNNEL_LOST)
+    },
+    (Phase.ENDING, Trigger.QUIESCED): frozenset({Phase.GONE}),
+    (Phase.FENCED, Trigger.QUIESCED): frozenset({Phase.GONE}),
+}
+
+
+@dataclass(slots=True)
+class AssignmentState:
+    """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs."""
+
+    offer: Offer
+    tunnel: int
+    phase: Phase = Phase.RESERVING
+    cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
+    restored_by_tier: tuple[TierTokens, ...] = ()
+    computed_tokens: int = 0
+    generated_tokens: int = 0
+    accepted_at_ms: float | None = None
+    fetch_at_ms: float | None = None
+    restored_at_ms: float | None = None
+    scheduled_at_ms: float | None = None
+    prefilled_at_ms: float | None = None
+    first_token_at_ms: float | None = None
+
+    @property
+    def next_index(self) -> int:
+        """The position of the next token in the request's output, across attempts."""
+        request = self.offer.request
+        return len(request.tokens) - request.output_start + self.generated_tokens
+
+    def usage(self) -> Usage:
+        """Return the attempt's token counts so far."""
+        return Usage(
+            prompt_tokens=self.offer.request.output_start,
+            cached_tokens=self.cached_tokens,
+            restored_tokens=sum(part.tokens for part in self.restored_by_tier),
+            computed_tokens=self.computed_tokens,
+            generated_tokens=self.generated_tokens,
+            restored_by_tier=self.restored_by_tier,
+        )
+
+    def timings(self) -> Timings:
+        """Return the duration of each phase, or 0 for a phase that has not ended."""
+        accepted, restored = self.accepted_at_ms, self.restored_at_ms
+        if accepted is None:
+            return Timings()
+        fetch = self.fetch_at_ms if self.fetch_at_ms is not None else accepted
+        restore_ms = 0.0 if restored is None else restored - fetch
+        ready = accepted if restored is None else restored
+        scheduled = self.scheduled_at_ms if self.scheduled_at_ms is not None else ready
+        prefilled = self.prefilled_at_ms
+        return Timings(
+            queue_ms=(fetch - accepted) + (scheduled - ready),
+            restore_ms=restore_ms,
+            prefill_ms=0.0 if prefilled is None else prefilled - scheduled,
+            first_token_ms=0.0
+            if prefilled is None or self.first_token_at_ms is None
+            else self.first_token_at_ms - prefilled,
+            ttft_ms=0.0 if self.first_token_at_ms is None else self.first_token_at_ms - accepted,
+        )
+
+
+# Stands in for the tunnel id of a cancel, which applies to offers on every tunnel.
+_ANY_TUNNEL = None
+
+_WAITING = frozenset({Phase.RESERVING, Phase.RESTORING, Phase.QUEUED})
+# In these phases the assignment sends no more messages, and late engine events are expected.
+_CLOSED = frozenset({Phase.VOIDED, Phase.ENDING, Phase.FENCED})
+
+
+class WorkerMachine:
+    """Tracks all assignments of one worker process. It is not reentrant.
+
+    Args:
+        epoch: The epoch of this process. Offers for another epoch are declined.
+        contexts: The maximum sequence length in tokens, by fingerprint of each loaded model.
+    """
+
+    def __init__(
+        self, epoch: int, contexts: dict[str, int], knobs: WorkerKnobs = WORKER_KNOBS, fence: Fence | None = None
+    ) -> None:
+        self.epoch = epoch
+        self.knobs = knobs
+        self.fence = fence if fence is not None else Fence()
+        self.draining = False
+        self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
+        self.declines: Counter[DeclineReason] = Counter()
+        self._contexts = dict(contexts)
+        self._assignments: dict[AssignmentId, AssignmentState] = {}
+        # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
+        # router that takes over a request numbers its attempts from 1 again.
+        self._attempts: dict[tuple[str, int | None], int] = {}
+        self._cancelled_by_drain = 0
+        self._drained_emitted = False
+        self._effects: list[WorkerEffect] = []
+        self._now = 0.0
+
+    # --- Queries ---
+
+    def __len__(self) -> int:
+        """Return the number of assignments that hold or are reserving pages."""
+        return len(self._assignments)
+
+    def phase(self, assignment: AssignmentId) -> Phase:
+        """Return the assignment's phase, or GONE if it is unknown."""
+        state = self._assignments.get(assignment)
+        return state.phase if state else Phase.GONE
+
+    def assignments(self) -> tuple[AssignmentId, ...]:
+        """Return the current assignments, oldest first."""
+        return tuple(self._assignments)
+
+    def load(self, queue_ms: float, pages: Pages) -> Load:
+        """Combine the engine's queue time and page counts with the machine's assignment counts."""
+        phases = [state.phase for state in self._assignments.values()]
+        waiting = sum(phase in _WAITING for phase in phases)
+        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages)
+
+    # --- Events ---
+
+    def handle(self, event: WorkerEvent, now_ms: float) -> list[WorkerEffect]:
+        """Apply one event at monotonic time `now_ms` and return the effects in order.
+
+        Raises:
+            ControllerBugError: If a local event is impossible in the assignment's phase.
+        """
+        self._now, self._effects = now_ms, []
+        match event:
+            case OfferReceived():
+                self._on_offer(event)
+            case CancelReceived():
+                self._on_cancel(event, event.cancel)
+            case TunnelLost():
+                affected = [state for state in self._assignments.values() if state.tunnel == event.tunnel]
+                self.fence.stops(WorkerFence.NO_TUNNEL, not affected, event)
+                for state in affected:
+                    self._cancel(state, Trigger.TUNNEL_LOST, event)
+            case DrainRequested():
+                if not self.fence.stops(WorkerFence.ALREADY_DRAINING, self.draining, event):
+                    self.draining = True
+            case DrainExpired():
+                if not self.fence.stops(WorkerFence.NOT_DRAINING, not self.draining, event):
+                    for state in tuple(self._assignments.values()):
+                        self._cancelled_by_drain += self._cancel(
+                            state, Trigger.CANCEL, event, "the worker's grace period is over"
+                        )
+            case Restarted():
+                # Pages and tunnels ended with the old process, so there is nothing to release or send.
+                self.epoch, self.draining = event.epoch, False
+                self._cancelled_by_drain, self._drained_emitted = 0, False
+                self._assignments.clear()
+                self._attempts.clear()
+            case _:
+                self._on_local_event(event)
+        if self.draining and not self._assignments and not self._drained_emitted:
+            self._drained_emitted = True
+            self._effects.append(Drained(self._cancelled_by_drain))
+        return self._effects
+
+    def _on_local_event(self, event: WorkerEvent) -> None:
+        """Handle an event from the worker's own engine or restore code."""
+        match event:
+            case ReservationMade():
+                if state := self._state_for(event.assignment, Trigger.RESERVED, event):
+                    self._on_reserved(state, event)
+            case ReservationRefused():
+                if state := self._state_for(event.assignment, Trigger.REFUSED, event):
+                    if state.phase is Phase.RESERVING:
+                        self._decline(
+                            state.offer, state.tunnel, event.reason, event.detail, event.queue_ms, event.pages
+                        )
+                    self._remove(state, release=False, trigger=Trigger.REFUSED)
+            case FetchStarted():
+                if state := self._state_for(event.assignment, Trigger.FETCH_STARTED, event):
+                    state.fetch_at_ms = self._now
+                    self._transition(state, Trigger.FETCH_STARTED, Phase.RESTORING)
+            case RestoreDone():
+                if state := self._state_for(event.assignment, Trigger.RESTORED, event):
+                    self._on_restore_ended(state, event, Trigger.RESTORED)
+            case RestoreFailed():
+                if state := self._state_for(event.assignment, Trigger.RESTORE_FAILED, event):
+                    self._on_restore_ended(state, event, Trigger.RESTORE_FAILED)
+            case LaneGranted():
+                if state := self._state_for(event.assignment, Trigger.LANE_GRANTED, event):
+                    state.scheduled_at_ms = self._now
+                    self._transition(state, Trigger.LANE_GRANTED, Phase.PREFILLING)
+            case PrefillDone():
+                if state := self._state_for(event.assignment, Trigger.PREFILLED, event):
+                    length = len(state.offer.request.tokens)
+                    if not 1 <= event.computed_tokens <= length:
+                        detail = f"{event.computed_tokens} tokens computed of {length}"
+                        raise ControllerBugError(state.phase.value, "PrefillDone", detail)
+                    # The engine may have found a longer cached prefix than the reservation did.
+                    state.computed_tokens = event.computed_tokens
+                    state.cached_tokens = length - event.computed_tokens
+                    scheduled_at_ms = state.scheduled_at_ms if state.scheduled_at_ms is not None else self._now
+                    state.prefilled_at_ms = max(scheduled_at_ms, self._now - event.first_token_ms)
+                    if state.scheduled_at_ms is not None:
+                        state.scheduled_at_ms = min(scheduled_at_ms + event.queued_ms, state.prefilled_at_ms)
+                    self._transition(state, Trigger.PREFILLED, Phase.DECODING)
+            case TokensSampled():
+                if state := self._state_for(event.assignment, Trigger.TOKENS, event):
+                    self._on_tokens(state, event)
+            case Finished():
+                if state := self._state_for(event.assignment, Trigger.FINISHED, event):
+                    self._emit_result(state, ResultStatus.COMPLETED, event.finish_reason)
+                    self._transition(state, Trigger.FINISHED, Phase.ENDING)
+            case RunFailed():
+                if state := self._state_for(event.assignment, Trigger.RUN_FAILED, event):
+                    status = ResultStatus.INVALID if event.invalid else ResultStatus.FAILED
+                    self._emit_result(state, status, error=event.error)
+                    self._transition(state, Trigger.RUN_FAILED, Phase.ENDING)
+            case Quiesced():
+                if state := self._state_for(event.assignment, Trigger.QUIESCED, event):
+                    self._remove(state, release=True, trigger=Trigger.QUIESCED)
+            case _:
+                raise ControllerBugError("any", type(event).__name__, "not a worker event")
+
+    # --- Admission ---
+
+    def _on_offer(self, event: OfferReceived) -> None:
+        offer = event.offer
+        refusal = self._check_admission(event)
+        if offer.epoch == self.epoch:
+            self._supersede(offer.assignment, event)
+            self._remember_attempt(offer.assignment, event.tunnel)
+        if refusal is not None:
+            reason, detail = refusal
+            self._decline(offer, event.tunnel, reason, detail, event.queue_ms, event.pages)
+            return
+        self._assignments[offer.assignment] = AssignmentState(offer, event.tunnel)
+        self._effects.append(Reserve(offer))
+
+    def _check_admission(self, event: OfferReceived) -> tuple[DeclineReason, str] | None:
+        """Return the reason and message of the first admission check that fails, or None if all pass."""
+        offer = event.offer
+        request = offer.request
+        context = self._contexts.get(offer.fingerprint)
+        if offer.epoch != self.epoch:
+            return DeclineReason.WRONG_EPOCH, f"offer is for epoch {offer.epoch}, but the worker has {self.epoch}"
+        if context is None:
+            return DeclineReason.MODEL_NOT_LOADED, f"{offer.fingerprint[:16]} is not loaded"
+        total_tokens = len(request.tokens) + request.max_new_tokens
+        if total_tokens > context:
+            return DeclineReason.CONTEXT_EXCEEDED, f"{total_tokens} tokens exceed the context of {context}"
+        if request.deadline_ms <= 0:
+            return DeclineReason.DEADLINE_PASSED, "the deadline has passed"
+        known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
+        if offer.assignment.attempt <= known or offer.assignment in self._assignments:
+            return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
+        if self.draining:
+            return DeclineReason.DRAINING, "the worker is draining"
+        if len(self._assignments) >= self.knobs.max_requests:
+            return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
+        predicted = offer.candidate.queue_ms
+        margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
+        # A resumed stream goes to the front of the engine's queue, so the queue's length does not concern it.
+        if event.queue_ms > predicted + margin and not request.resumed:
+            return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
+        return None
+
+    def _supersede(self, assignment: AssignmentId, event: OfferReceived) -> None:
+        """Cancel earlier attempts of the request. A new attempt means that the router abandoned them."""
+        earlier = [
+            state
+            for known, state in self._assignments.items()
+            if known.request_id == assignment.request_id and known.attempt < assignment.attempt
+        ]
+        for state in earlier:
+            if (state.phase, Trigger.CANCEL) in TABLE:
+                self._cancel(state, Trigger.CANCEL, event, "superseded by a later attempt")
+
+    def _remember_attempt(self, assignment: AssignmentId, tunnel: int | None) -> None:
+        key = (assignment.request_id, tunnel)
+        self._attempts[key] = max(self._attempts.pop(key, 0), assignment.attempt)
+        while len(self._attempts) > self.knobs.attempts_remembered:
+            del self._attempts[next(iter(self._attempts))]
+
+    def _decline(
+        self, offer: Offer, tunnel: int, reason: DeclineReason, detail: str, queue_ms: float, pages: Pages
+    ) -> None:
+        self.declines[reason] += 1
+        load = self.load(queue_ms, pages)
+        self._effects.append(Reply(tunnel, OfferReply(offer.assignment, self.epoch, False, reason, detail, load)))
+
+    # --- Guards ---
+
+    def _state_for(self, assignment: AssignmentId, trigger: Trigger, event: WorkerEvent) -> AssignmentState | None:
+        """Return the assignment if the table allows `trigger`, or None if the event is late. Otherwise raise."""
+        state = self._assignments.get(assignment)
+        if state is None:
+            self.fence.count(WorkerFence.FENCED, event)
+            return None
+        if (state.phase, trigger) in TABLE:
+            return state
+        if self.fence.stops(WorkerFence.FENCED, state.phase in _CLOSED, event):
+            return None
+        raise ControllerBugError(state.phase.value, type(event).__name__, str(assignment))
+
+    def _on_cancel(self, event: CancelReceived, cancel: Cancel) -> None:
+        stops = self.fence.stops
+        if stops(WorkerFence.WRONG_EPOCH, cancel.epoch != self.epoch, event):
+            return
+        state = self._assignments.get(cancel.assignment)
+        if state is None:
+            # The cancel may have overtaken its offer, which must then be declined.
+            self._remember_attempt(cancel.assignment, _ANY_TUNNEL)
+            self.fence.count(WorkerFence.UNKNOWN_ASSIGNMENT, event)
+            return
+        self._cancel(state, Trigger.CANCEL, event)
+
+    # --- Actions ---
+
+    def _cancel(self, state: AssignmentState, trigger: Trigger, event: WorkerEvent, error: str = "") -> bool:
+        """Cancel the assignment. Return False if it had already ended or been cancelled."""
+        if self.fence.stops(WorkerFence.FENCED, (state.phase, trigger) not in TABLE, event):
+            return False
+        running = state.phase in RUNNING
+        if trigger is Trigger.CANCEL:
+            self._emit_result(state, ResultStatus.CANCELLED, error=error)
+        if running:
+            self._effects.append(Stop(state.offer.assignment))
+        self._transition(state, trigger, Phase.FENCED if running else Phase.VOIDED)
+        return True
+
+    def _on_reserved(self, state: AssignmentState, event: ReservationMade) -> None:
+        if state.phase is Phase.VOIDED:
+            self._remove(state, release=True, trigger=Trigger.RESERVED)
+            return
+        state.accepted_at_ms = self._now
+        state.cached_tokens = event.resident_tokens
+        offer = state.offer
+        # Another request may have brought the prefix onto the device since the router planned.
+        restore = bool(offer.chain) and offer.chain[-1].chunk.end > event.resident_tokens
+        self._transition(state, Trigger.RESERVED, Phase.RESTORING if restore else Phase.QUEUED)
+        load = self.load(event.queue_ms, event.pages)
+        self._effects.append(Reply(state.tunnel, OfferReply(offer.assignment, self.epoch, True, load=load)))
+        if restore:
+            self._effects.append(StartRestore(offer, event.resident_tokens))
+        else:
+            self._effects.append(StartRun(offer.assignment, offer.request, state.cached_tokens))
+
+    def _on_restore_ended(self, state: AssignmentState, event: RestoreDone | RestoreFailed, trigger: Trigger) -> None:
+        state.restored_at_ms = self._now
+        state.cached_tokens = max(state.cached_tokens, event.cached_tokens)
+        state.restored_by_tier = event.restored
+        self._transition(state, trigger, Phase.QUEUED)
+        self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
+
+    def _on_tokens(self, state: AssignmentState, event: TokensSampled) -> None:
+        if not event.tokens:
+            raise ControllerBugError(state.phase.value, "TokensSampled", "the event has no tokens")
+        left = state.offer.request.max_new_tokens - state.generated_tokens
+        if len(event.tokens) > left:
+            raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
+        timings = Timings()
+        if state.first_token_at_ms is None:
+            state.first_token_at_ms = self._now
+            timings = state.timings()
+        index = state.next_index
+        state.generated_tokens += len(event.tokens)
+        delta = Delta(
+            state.offer.assignment,
+            self.epoch,
+            index,
+            event.tokens,
+            event.logprobs,
+            state.usage(),
+            timings,
+            event.prompt_logprobs,
+        )
+        self._effects.append(EmitDelta(state.tunnel, delta))
+        self._transition(state, Trigger.TOKENS, Phase.DECODING)
+
+    def _emit_result(
+        self,
+        state: AssignmentState,
+        status: ResultStatus,
+        finish_reason: FinishReason = FinishReason.UNSPECIFIED,
+        error: str = "",
+    ) -> None:
+        result = Result(
+            state.offer.assignment, self.epoch, status, finish_reason, error, state.usage(), state.timings()
+        )
+        self._effects.append(EmitResult(state.tunnel, result))
+
+    def _transition(self, state: AssignmentState, trigger: Trigger, phase: Phase) -> None:
+        if phase not in TABLE[state.phase, trigger]:
+            raise ControllerBugError(state.phase.value, trigger.value, f"the action leads to {phase.value}")
+        self.reached[state.phase, trigger, phase] += 1
+        state.phase = phase
+
+    def _remove(self, state: AssignmentState, release: bool, trigger: Trigger) -> None:
+        self._transition(state, trigger, Phase.GONE)
+        del self._assignments[state.offer.assignment]
+        if release:
+            self._effects.append(Release(state.offer.assignment))

@@ -1,0 +1,143 @@
+"""The free list, states and reference counts of one layer group's KV cache pages."""
+
+from __future__ import annotations
+
+import enum
+import heapq
+
+from segue.controller.protocol import Pages
+from segue.paging.errors import PageStateError
+
+
+class PageState(enum.IntEnum):
+    """The life cycle of a page."""
+
+    FREE = 0
+    RESERVED = 1
+    """Set aside for a request, and still empty."""
+    LOADING = 2
+    """Being filled by a restore."""
+    RESIDENT = 3
+    """Holding valid KV cache."""
+    EVICTING = 4
+    """Removed from all page tables, and waiting for the copies that still read it."""
+
+
+_NEXT_STATES = {
+    PageState.FREE: {PageState.RESERVED},
+    PageState.RESERVED: {PageState.FREE, PageState.LOADING, PageState.RESIDENT},
+    PageState.LOADING: {PageState.RESIDENT, PageState.RESERVED},
+    PageState.RESIDENT: {PageState.EVICTING},
+    PageState.EVICTING: {PageState.FREE, PageState.RESERVED},  # A sliding window recycles its own pages.
+}
+
+
+def pop_lowest(pages: list[int]) -> int:
+    """Remove and return the lowest page id, so that page tables form ascending runs that are copied in one transfer."""
+    pages.sort(reverse=True)
+    return pages.pop()
+
+
+class PageAllocator:
+    """Allocates the page ids [0, total) of one layer group. The caller holds the page pool's lock.
+
+    Invalid operations raise `PageStateError`. The lists below are indexed by page id.
+
+    Attributes:
+        states: Each page's state.
+        refs: The number of page tables that map the page.
+        protected_refs: How many of those belong to sequences that are in use and so cannot be evicted.
+        pins: The number of checkpoint and copy-on-write operations that are reading the page.
+        generations: Incremented when the page loses its contents, so that a late load can be recognized.
+    """
+
+    def __init__(self, group: str, total: int) -> None:
+        self.group = group
+        self.total = total
+        self.states = [PageState.FREE] * total
+        self.refs = [0] * total
+        self.protected_refs = [0] * total
+        self.pins = [0] * total
+        self.generations = [0] * total
+        self.num_evictable = 0
+        self._count_by_state = [total, 0, 0, 0, 0]
+        # A min-heap: ascending consecutive pages are copied in one transfer, whatever order they were freed in.
+        self._free = list(range(total))
+
+    @property
+    def num_free(self) -> int:
+        return self._count_by_state[PageState.FREE]
+
+    def counts(self) -> Pages:
+        """Return the number of pages in each state."""
+        free, reserved, loading, resident, evicting = self._count_by_state
+        return Pages(self.total, free, reserved, loading, resident, evicting, self.num_evictable)
+
+    def allocate(self, count: int) -> list[int]:
+        """Reserve the `count` lowest free pages and return them in ascending order."""
+        if count > len(self._free):
+            raise PageStateError(f"cannot allocate {count} pages of {self.group}: {len(self._free)} are free")
+        # This bypasses `set_state` for speed: it may handle thousands of pages while decode waits for the lock.
+        pages = [heapq.heappop(self._free) for _ in range(count)]
+        for page in pages:
+            if self.states[page] is not PageState.FREE:
+                raise self._error(page, f"is {self.states[page].name} but was in the free list")
+            self.states[page] = PageState.RESERVED
+        self._count_by_state[PageState.FREE] -= count
+        self._count_by_state[PageState.RESERVED] += count
+        return pages
+
+    def free(self, page: int) -> None:
+        """Return a reserved or evicting page to the free list."""
+        if self.refs[page] or self.pins[page]:
+            raise self._error(page, f"was freed with {self.refs[page]} references and {self.pins[page]} pins")
+        self.set_state(page, PageState.FREE)
+        heapq.heappush(self._free, page)
+
+    def set_state(self, page: int, state: PageState) -> None:
+        old = self.states[page]
+        if state not in _NEXT_STATES[old]:
+            raise self._error(page, f"cannot go from {old.name} to {state.name}")
+        was_evictable = self._is_evictable(page)
+        self.states[page] = state
+        self._count_by_state[old] -= 1
+        self._count_by_state[state] += 1
+        if state is PageState.EVICTING or (old is PageState.LOADING and state is PageState.RESERVED):
+            self.generations[page] += 1
+        self.num_evictable += self._is_evictable(page) - was_evictable
+
+    def adjust_refs(self, page: int, *, refs: int = 0, protected_refs: int = 0) -> None:
+        """Add to, or subtract from, a page's reference counts."""
+        if self.refs[page] + refs < 0:
+            raise self._error(page, "was unmapped more often than it was mapped")
+        was_evictable = self._is_evictable(page)
+        self.refs[page] += refs
+        self.protected_refs[page] += protected_refs
+        self.num_evictable += self._is_evictable(page) - was_evictable
+
+    def pin(self, page: int) -> None:
+        self.pins[page] += 1
+
+    def unpin(self, page: int) -> None:
+        if not self.pins[page]:
+            raise self._error(page, "was unpinned more often than it was pinned")
+        self.pins[page] -= 1
+
+    def find_inconsistencies(self) -> list[str]:
+        """Recount the pages and describe each difference from the running totals and the free list."""
+        by_state = [self.states.count(state) for state in PageState]
+        evictable = sum(self._is_evictable(page) for page in range(self.total))
+        free = [page for page, state in enumerate(self.states) if state is PageState.FREE]
+        checks = {
+            f"the state counts are {self._count_by_state}, expected {by_state}": self._count_by_state == by_state,
+            f"the evictable count is {self.num_evictable}, expected {evictable}": self.num_evictable == evictable,
+            "the free list differs from the free pages": sorted(self._free) == free,
+            "a free page is referenced or pinned": not any(self.refs[page] or self.pins[page] for page in free),
+        }
+        return [f"{self.group}: {problem}" for problem, passed in checks.items() if not passed]
+
+    def _is_evictable(self, page: int) -> bool:
+        return self.refs[page] > 0 and not self.protected_refs[page] and self.states[page] is PageState.RESIDENT
+
+    def _error(self, page: int, problem: str) -> PageStateError:
+        return PageStateError(f"page {page} of {self.group} {problem}")

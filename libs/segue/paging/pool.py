@@ -1,0 +1,415 @@
+"""The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
+
+One assignment (an attempt to run a request) makes these calls:
+
+    reserve                                     sets aside pages for the prompt and the longest possible output
+    plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
+    begin                                       when the scheduler starts the request
+    prepare, computed, append_tokens            before and after each step
+    release                                     frees the unused pages
+
+The computed tokens stay cached as a *route* until they are evicted. `append_tokens` and `release` announce the ranges
+that are ready to be stored. The checkpointer may `lease` each range to copy it, and must `settle_checkpoint` it.
+
+The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
+lock and does no I/O. Times are seconds on any monotonic clock.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from segue.continuation.chain import TAIL_TOKENS, chunks_after, node_hash
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import AssignmentId, Pages
+from segue.paging.accounting import PageAccounting
+from segue.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
+from segue.paging.allocator import PageState
+from segue.paging.errors import IntegrityError, PageStateError, UnknownReservationError
+from segue.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
+from segue.paging.integrity import find_inconsistencies
+from segue.paging.prefix_cache import PrefixChanges
+from segue.paging.ranges import CheckpointRange
+from segue.paging.restore import RestoreTracker
+from segue.paging.route import Lease, Reservation, Route
+from segue.paging.sizing import GroupSpec, PageSizes
+from segue.paging.tables import ChunkPages, GroupPages, JobStart
+
+_MAX_REPORTED_PROBLEMS = 20
+
+
+@dataclass(frozen=True, slots=True)
+class InflightPrefix:
+    """A prefix of `end` tokens that will be cached once an admitted request has computed `remaining` more tokens."""
+
+    hash: str
+    end: int
+    fingerprint: str
+    remaining: int
+
+
+class PagePool:
+    """Manages the KV cache pages of one device.
+
+    Unless documented otherwise, methods raise `UnknownReservationError` for an assignment without a reservation.
+
+    Attributes:
+        late_events: The number of page loads and steps that were ignored because their pages had been released.
+    """
+
+    def __init__(
+        self, groups: Sequence[GroupSpec], sizes: PageSizes, reload_cost: ReloadCostFunction = default_reload_cost
+    ) -> None:
+        self.groups = tuple(groups)
+        self.sizes = sizes
+        self.late_events = 0
+        self._lock = threading.RLock()
+        self._accounting = PageAccounting(groups, sizes)
+        self._prefix_cache = self._accounting.prefix_cache
+        self._admission = Admission(self._accounting, reload_cost)
+        self._restores = RestoreTracker(self._accounting)
+
+    # --- Reservations ---
+
+    def reserve(self, assignment: AssignmentId, request: AllocationRequest, now_s: float) -> Allocation:
+        """Reserve every page that a request can need, evicting idle routes if necessary. A failure changes nothing.
+
+        Raises:
+            InsufficientPagesError: If eviction cannot free enough pages.
+            PrefixGoneError: If fewer than `request.min_cached_tokens` are cached or being computed.
+        """
+        chunk_hashes = [chunk.hash for chunk in chunks_after(request.namespace.root, request.tokens)]
+        with self._lock:
+            return self._admission.admit(assignment, request, chunk_hashes, now_s)
+
+    def release(self, assignment: AssignmentId, now_s: float) -> tuple[CheckpointRange, ...]:
+        """Free a reservation's unused pages and keep its computed ones cached. No step or load may still use them.
+
+        Returns:
+            The ranges to checkpoint that were not announced before, including a final partial chunk.
+        """
+        with self._lock:
+            accounting, reservation = self._accounting, self._reservation(assignment)
+            route = reservation.route
+            added_nothing = not reservation.in_place and route.end == reservation.cached_tokens
+            accounting.finish_copies(reservation)
+            del accounting.reservations[assignment]
+            accounting.index_progress(route)
+            route.end = route.known_end
+            del route.tokens[route.end :]
+            del route.chunk_hashes[route.end // self.sizes.chunk :]
+            route.reservation, route.last_used_s, route.may_backfill = None, now_s, True
+            for group_id in range(len(self.groups)):
+                accounting.truncate(route, group_id, self.sizes.num_pages(route.end))
+                accounting.free_spares(reservation, group_id)
+            if added_nothing or route.end == 0:
+                accounting.evict(route, EvictionReason.UNUSED)
+                return ()
+            ranges = (*self._announce_chunks(route, assignment), *self._announce_tail(route, assignment))
+            self._prefix_cache.add_turn_end(route)
+            accounting.trim_idle_route(route)
+            accounting.sync(route)
+            self._prefix_cache.touch(route)
+            return ranges
+
+    def discard(self, assignment: AssignmentId, now_s: float) -> None:
+        """Release a reservation without caching or checkpointing its tokens."""
+        with self._lock:
+            route = self._reservation(assignment).route
+            for token_range in self.release(assignment, now_s):
+                self.settle_checkpoint(token_range, durable=False)
+            if route.id in self._accounting.routes and not route.in_use:
+                self._accounting.evict(route, EvictionReason.UNUSED)
+
+    def _reservation(self, assignment: AssignmentId) -> Reservation:
+        reservation = self._accounting.reservations.get(assignment)
+        if reservation is None:
+            raise UnknownReservationError(f"{assignment} has no reservation")
+        return reservation
+
+    # --- Restore ---
+
+    def plan_restore(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
+        """Return the pages to fill so that prefill can start after the last chunk.
+
+        If a chunk is unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.
+        """
+        with self._lock:
+            return self._restores.plan(self._reservation(assignment), chunks)
+
+    def mark_loaded(self, assignment: AssignmentId, chunk: ChunkPages) -> bool:
+        """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
+        with self._lock:
+            late_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
+            self.late_events += late_pages
+            return not late_pages
+
+    def finish_restore(self, assignment: AssignmentId, end: int) -> int:
+        """End a restore. Return `end` if every layer group is loaded up to there, or else the earlier prefix length."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            self._restores.finish(reservation, end)
+            return reservation.route.end
+
+    # --- Prefill coalescing ---
+
+    def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
+        """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
+
+        Only requests that were admitted earlier and are not in `ignore` count as leaders, so waits form no cycle.
+        """
+        with self._lock:
+            reservation = self._reservation(assignment)
+            return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
+
+    def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
+        """Return the waiting requests whose prefix is now cached or whose leader has ended."""
+        with self._lock:
+            self._accounting.index_all_progress()
+            return [
+                assignment
+                for assignment, prefix in followers.items()
+                if prefix.leader not in self._accounting.reservations or prefix.hash in self._prefix_cache
+            ]
+
+    def is_cached(self, prefix_hash: str) -> bool:
+        """Return whether prefill can start at the page boundary with this hash."""
+        with self._lock:
+            return prefix_hash in self._prefix_cache
+
+    # --- Prefill and decode ---
+
+    def job_pages(self, assignment: AssignmentId) -> ReservedPages:
+        """Return the step loop's handle to a reservation."""
+        with self._lock:
+            tables = zip(self.groups, self._reservation(assignment).route.tables, strict=True)
+            return ReservedPages(self, assignment, {group.name: table for group, table in tables})
+
+    def begin(self, assignment: AssignmentId) -> JobStart:
+        """Return where prefill starts. A longer prefix that was cached since `reserve` is used if possible."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            if reservation.can_switch_prefix:
+                self._admission.switch_to_longer_prefix(reservation)
+            return JobStart(reservation.route.end, tuple(reservation.copies))
+
+    def prepare(self, assignment: AssignmentId, end: int) -> Sequence[str]:
+        """Map the pages for a step that computes up to position `end`, and return the groups that gained pages."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            if end > reservation.max_end:
+                raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
+            first_mapped = list(reservation.route.first_mapped)
+            changed = []
+            for group_id in self._accounting.window_group_ids:
+                if self._accounting.extend_window(reservation, group_id, end):
+                    changed.append(self.groups[group_id].name)
+                self._accounting.free_surplus(reservation, group_id)
+            if reservation.route.first_mapped != first_mapped:
+                self._prefix_cache.update(reservation.route)
+            return changed
+
+    def computed(self, assignment: AssignmentId, end: int) -> None:
+        """Mark the positions below `end` as computed. A call after `release` is counted and ignored."""
+        with self._lock:
+            reservation = self._accounting.reservations.get(assignment)
+            if reservation is None:
+                self.late_events += 1
+                return
+            route = reservation.route
+            self._accounting.finish_copies(reservation)
+            for allocator, table in zip(self._accounting.allocators, route.tables, strict=True):
+                for page in table[route.end // self.sizes.page : self.sizes.num_pages(end)]:
+                    if allocator.states[page] is PageState.RESERVED:
+                        allocator.set_state(page, PageState.RESIDENT)
+            route.end = end
+
+    def append_tokens(self, assignment: AssignmentId, tokens: Sequence[int] = ()) -> tuple[CheckpointRange, ...]:
+        """Record a step's sampled tokens, if any, and return the chunks that have become ready to checkpoint."""
+        with self._lock:
+            route = self._reservation(assignment).route
+            route.tokens.extend(tokens)
+            self._accounting.index_progress(route)
+            return self._announce_chunks(route, assignment)
+
+    # --- Checkpoints ---
+
+    def lease(self, token_range: CheckpointRange) -> Lease | None:
+        """Pin the pages of a pending range until `end_lease`. Return None if it was evicted, superseded or settled.
+
+        Raises:
+            PageStateError: If the route already has a lease. Reservations leave room for only one.
+        """
+        with self._lock:
+            route, start, end = self._route_of_pending(token_range), token_range.start, token_range.end
+            if route is None or route.end < end:
+                return None
+            if route.lease is not None:
+                raise PageStateError(f"route {route.id} is already leased; end that lease first")
+            first, stop = start // self.sizes.page, self.sizes.num_pages(end)
+            groups = tuple(
+                GroupPages(group.name, start, end, tuple(table[first:stop]))
+                for group, table, first_mapped in zip(self.groups, route.tables, route.first_mapped, strict=True)
+                if first_mapped <= first
+            )
+            for part in groups:
+                for page in part.pages:
+                    self._accounting.pin(part.group, page)
+            route.lease = Lease(route, groups)
+            self._accounting.sync_protection(route)
+            return route.lease
+
+    def end_lease(self, lease: Lease) -> None:
+        """Unpin a lease's pages. A second call does nothing."""
+        with self._lock:
+            if lease.route.lease is not lease:
+                return
+            lease.route.lease = None
+            for part in lease.groups:
+                for page in part.pages:
+                    self._accounting.unpin(part.group, page)
+            self._accounting.sync_protection(lease.route)
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""
+        with self._lock:
+            route = self._route_of_pending(token_range)
+            if route is None:
+                return
+            del route.pending_checkpoints[token_range.start]
+            if durable:
+                route.durable_end = max(route.durable_end, token_range.end)
+            if route.reservation is None:
+                self._accounting.trim_idle_route(route)
+            self._accounting.sync(route)
+
+    def take_evicted(self) -> list[CheckpointRange]:
+        """Return the pending ranges that were evicted since the last call."""
+        with self._lock:
+            ranges = list(self._accounting.evicted_ranges)
+            self._accounting.evicted_ranges.clear()
+            return ranges
+
+    def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
+        """Announce a route's ranges again from position 0, because a chunk before `failed` is missing from storage.
+
+        Returns:
+            The ranges that are not already pending. Empty if the route was evicted, or was already backfilled since a
+            request last started or ended on it.
+        """
+        with self._lock:
+            route, chunk = self._accounting.routes.get(failed.route), self.sizes.chunk
+            # A pending range with the same start supersedes the failed one.
+            if route is None or not route.may_backfill or failed.start in route.pending_checkpoints:
+                return []
+            route.may_backfill, route.durable_end = False, 0
+            ranges = [
+                self._announce(route, failed.assignment, start, start + chunk)
+                for start in range(0, route.announced_end, chunk)
+                if start not in route.pending_checkpoints
+            ]
+            if route.announced_end not in route.pending_checkpoints:
+                route.announced_tail_end = 0
+                if route.reservation is None:  # Otherwise `release` announces the tail.
+                    ranges += self._announce_tail(route, failed.assignment)
+            return ranges
+
+    def _route_of_pending(self, token_range: CheckpointRange) -> Route | None:
+        route = self._accounting.routes.get(token_range.route)
+        return route if route and route.pending_checkpoints.get(token_range.start) == token_range else None
+
+    def _announce_chunks(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        ranges = []
+        while (end := route.announced_end + self.sizes.chunk) <= route.known_end:
+            ranges.append(self._announce(route, assignment, route.announced_end, end))
+            route.announced_end = end
+        return tuple(ranges)
+
+    def _announce_tail(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        """Announce the route's final partial chunk, unless it is too short or was announced before."""
+        start, end = self.sizes.chunk_start(route.end), route.end // TAIL_TOKENS * TAIL_TOKENS
+        if end <= max(start, route.announced_tail_end) or start != route.announced_end:
+            return ()
+        route.announced_tail_end = end
+        return (self._announce(route, assignment, start, end),)
+
+    def _announce(self, route: Route, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
+        """Describe positions [start, end) of a route, and record them as a pending checkpoint."""
+        index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
+        parent, tokens = route.parent_hash(index), tuple(route.tokens[start:end])
+        route.pending_checkpoints[start] = CheckpointRange(
+            route=route.id,
+            assignment=assignment,
+            fingerprint=route.namespace.fingerprint,
+            owner=route.namespace.owner,
+            parent=parent,
+            hash=node_hash(parent, tokens) if is_tail else route.chunk_hashes[index],
+            start=start,
+            end=end,
+            tail=is_tail,
+            tokens=tokens,
+        )
+        return route.pending_checkpoints[start]
+
+    # --- Observation ---
+
+    def pages(self) -> dict[str, Pages]:
+        """Return the current page counts, by layer group name."""
+        with self._lock:
+            return {allocator.group: allocator.counts() for allocator in self._accounting.allocators}
+
+    def evicted_pages(self) -> dict[str, int]:
+        """Return the number of pages evicted so far, by `EvictionReason` value."""
+        with self._lock:
+            return {reason.value: count for reason, count in self._accounting.evicted_pages.items() if count}
+
+    def changes_since(self, version: int | None) -> PrefixChanges:
+        """Return the changes to the advertised prefixes after `version`, or a snapshot if it is None or too old."""
+        with self._lock:
+            self._accounting.index_all_progress()
+            return self._prefix_cache.journal.changes_since(version)
+
+    def inflight_prefixes(self) -> list[InflightPrefix]:
+        """Return the uncached chunk boundaries in admitted prompts, each measured from the request closest to it."""
+        prefixes: dict[str, InflightPrefix] = {}
+        with self._lock:
+            self._accounting.index_all_progress()
+            for reservation in self._accounting.reservations.values():
+                route = reservation.route
+                for index in range(route.end // self.sizes.chunk, len(route.chunk_hashes)):
+                    prefix_hash, end = route.chunk_hashes[index], (index + 1) * self.sizes.chunk
+                    remaining, closest = end - route.end, prefixes.get(prefix_hash)
+                    if prefix_hash not in self._prefix_cache and (closest is None or remaining < closest.remaining):
+                        prefixes[prefix_hash] = InflightPrefix(prefix_hash, end, route.namespace.fingerprint, remaining)
+        return list(prefixes.values())
+
+    def check_integrity(self) -> None:
+        """Raise `IntegrityError` if the pool's state is inconsistent. This visits every page, so it is for tests."""
+        with self._lock:
+            if problems := list(islice(find_inconsistencies(self._accounting), _MAX_REPORTED_PROBLEMS)):
+                raise IntegrityError("; ".join(problems))
+
+
+class ReservedPages:
+    """The pool's step methods bound to one assignment, so that a step loop need not know the pool.
+
+    Attributes:
+        tables: The live page tables, by layer group name. `begin` and `prepare` change them in place.
+    """
+
+    def __init__(self, pool: PagePool, assignment: AssignmentId, tables: Mapping[str, Sequence[int]]) -> None:
+        self._pool = pool
+        self._assignment = assignment
+        self.tables = tables
+
+    def begin(self) -> JobStart:
+        return self._pool.begin(self._assignment)
+
+    def prepare(self, end: int) -> Sequence[str]:
+        return self._pool.prepare(self._assignment, end)
+
+    def computed(self, end: int) -> None:
+        self._pool.computed(self._assignment, end)

@@ -1,0 +1,280 @@
+"""Find the longest cached prefix of a prompt, and tell routers which prefixes are cached.
+
+A request can start from a route (a cached token sequence) at two kinds of position, provided that every sliding window
+before that position is still mapped:
+
+- *Page boundaries*, keyed by the hash that a stored chunk ending there would have. Hashes cover the model and tenant.
+- *Turn ends*, where earlier requests on the route ended, so that a conversation's next turn recomputes nothing. They
+  can lie inside a page, and are keyed by the hash of the last full chunk before them.
+
+A hash only finds candidates; the tokens are always compared.
+
+Heartbeats advertise all chunk boundaries, and all turn ends rounded down to 16 tokens. The other page boundaries are up
+to 15 times as many, so only the most recently used ones are advertised. `find` matches them either way.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+
+from segue.continuation.chain import TAIL_TOKENS, node_hash
+from segue.paging.route import Route
+from segue.paging.sizing import GroupSpec, PageSizes, window_start
+
+MAX_ADVERTISED_PAGES = 8_192
+"""At about 140 bytes each, page boundaries add at most 1.2 MB to a snapshot, which must fit a 4 MiB frame."""
+
+_RECENTLY_USED = -1  # Takes the place of a route id for the advertised page boundaries.
+_JOURNAL_LENGTH = 16_384
+_MAX_TURN_ENDS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A cached prefix: the first `end` tokens of `route`."""
+
+    route: Route
+    end: int
+
+    @property
+    def extends_in_place(self) -> bool:
+        """Whether a request can append to the route itself instead of branching from it."""
+        return self.route.reservation is None and self.route.end == self.end
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixChanges:
+    """Changes to the advertised prefixes, up to `version`.
+
+    Attributes:
+        added: The length in tokens and the model fingerprint of each new prefix, by hash.
+        removed: Hashes of the prefixes that are no longer advertised.
+        snapshot: If true, `added` is the complete set.
+    """
+
+    version: int
+    added: dict[str, tuple[int, str]]
+    removed: tuple[str, ...]
+    snapshot: bool = False
+
+
+class PrefixJournal:
+    """The advertised prefixes, with a numbered log of recent changes so that heartbeats can send differences."""
+
+    def __init__(self) -> None:
+        self._version = 0
+        self._log: deque[tuple[int, str]] = deque(maxlen=_JOURNAL_LENGTH)
+        # Hash -> route id -> (length, fingerprint). A prefix stays advertised while any route has it.
+        self._prefixes: dict[str, dict[int, tuple[int, str]]] = {}
+
+    def add(self, route_id: int, prefix_hash: str, end: int, fingerprint: str) -> None:
+        if prefix_hash not in self._prefixes:
+            self._record_change(prefix_hash)
+        self._prefixes.setdefault(prefix_hash, {})[route_id] = (end, fingerprint)
+
+    def remove(self, route_id: int, prefix_hash: str) -> None:
+        del self._prefixes[prefix_hash][route_id]
+        if not self._prefixes[prefix_hash]:
+            del self._prefixes[prefix_hash]
+            self._record_change(prefix_hash)
+
+    def changes_since(self, version: int | None) -> PrefixChanges:
+        """Return the changes after `version`, or a snapshot if it is None or outside the log."""
+        if version is None or not self._version - len(self._log) <= version <= self._version:
+            return PrefixChanges(self._version, self._describe(self._prefixes), (), snapshot=True)
+        changed = {prefix_hash for _, prefix_hash in takewhile(lambda entry: entry[0] > version, reversed(self._log))}
+        added = {prefix_hash for prefix_hash in changed if prefix_hash in self._prefixes}
+        return PrefixChanges(self._version, self._describe(added), tuple(sorted(changed - added)))
+
+    def _describe(self, hashes: Collection[str]) -> dict[str, tuple[int, str]]:
+        return {prefix_hash: next(iter(self._prefixes[prefix_hash].values())) for prefix_hash in hashes}
+
+    def _record_change(self, prefix_hash: str) -> None:
+        self._version += 1
+        self._log.append((self._version, prefix_hash))
+
+
+class PrefixCache:
+    """An index from prefix hashes to the routes that hold them. The caller holds the page pool's lock."""
+
+    def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
+        self._groups = tuple(groups)
+        self._sizes = sizes
+        self.journal = PrefixJournal()
+        # Hash of a page boundary -> route id -> route.
+        self._pages: dict[str, dict[int, Route]] = {}
+        # Hash of the preceding chunk -> (route id, position) -> route.
+        self._turn_ends: dict[str, dict[tuple[int, int], Route]] = {}
+        # For routes whose window has moved: hash of the chunk before their first indexed page -> route ids.
+        self._window_starts: dict[str, set[int]] = {}
+        # Hashes of the advertised page boundaries, least recently used first.
+        self._recent_pages: OrderedDict[str, None] = OrderedDict()
+
+    # --- Lookup ---
+
+    def __contains__(self, prefix_hash: str) -> bool:
+        """Return whether prefill can start at the page boundary with this hash."""
+        return prefix_hash in self._pages
+
+    def find(self, root: str, tokens: Sequence[int], chunk_hashes: Sequence[str], max_tokens: int) -> Match | None:
+        """Return the longest cached prefix of `tokens` that has at most `max_tokens` tokens.
+
+        Among equally long matches, a route that can be extended in place wins, and then the oldest route.
+
+        Args:
+            root: The root hash of the model and tenant.
+            tokens: The prompt.
+            chunk_hashes: The hash of each full chunk of the prompt.
+            max_tokens: Upper limit for the length of the match.
+        """
+        chunk = self._sizes.chunk
+        for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
+            start, parent = index * chunk, chunk_hashes[index - 1] if index else root
+            matches = [
+                Match(route, end)
+                for (_, end), route in self._turn_ends.get(parent, {}).items()
+                if start < end <= min(max_tokens, start + chunk)
+            ]
+            # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
+            # cached where a sliding window has moved past that start.
+            if not index or parent in self._pages or parent in self._window_starts:
+                matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
+            for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.route.id)):
+                if match.route.tokens[: match.end] == list(tokens[: match.end]):
+                    return match
+        return None
+
+    def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
+        """Return the routes that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
+        for end in reversed(range(start, limit + 1, self._sizes.page)):
+            if routes := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
+                return [Match(route, end) for route in routes.values()]
+        return []
+
+    def _can_start_at(self, route: Route, position: int) -> bool:
+        return 0 < position <= route.known_end and all(
+            first_mapped <= window_start(group.window, position) // self._sizes.page
+            for group, first_mapped in zip(self._groups, route.first_mapped, strict=True)
+        )
+
+    # --- Updates ---
+
+    def update(self, route: Route) -> None:
+        """Reindex a route after it has grown or its sliding windows have moved."""
+        page = self._sizes.page
+        count = route.known_end // page
+        for index in range(len(route.page_hashes), count):
+            route.page_hashes.append(self._prefix_hash(route, (index + 1) * page))
+        first = bisect_left(range(count), True, key=lambda index: self._can_start_at(route, (index + 1) * page))
+        self._set_indexed_pages(route, range(first, count))
+        for end in [end for end in route.turn_ends if not self._can_start_at(route, end)]:
+            self._remove_turn_end(route, end)
+
+    def touch(self, route: Route) -> None:
+        """Mark a route's page boundaries as recently used. The earliest, which are shared most often, expire last."""
+        for index in reversed(route.indexed_pages):
+            self._advertise_page(route, index)
+
+    def remove(self, route: Route) -> None:
+        self._set_indexed_pages(route, range(0))
+        for end in list(route.turn_ends):
+            self._remove_turn_end(route, end)
+
+    def add_turn_end(self, route: Route) -> None:
+        """Index the route's current end, and also the last position before it that a router can name by hash."""
+        for end in {route.end, route.end // TAIL_TOKENS * TAIL_TOKENS}:
+            if end % self._sizes.chunk and end not in route.turn_ends and self._can_start_at(route, end):
+                route.turn_ends.add(end)
+                self._turn_ends.setdefault(self._last_chunk_hash(route, end), {})[route.id, end] = route
+                if end % TAIL_TOKENS == 0:
+                    self.journal.add(route.id, self._prefix_hash(route, end), end, route.namespace.fingerprint)
+        for end in sorted(route.turn_ends)[:-_MAX_TURN_ENDS]:
+            self._remove_turn_end(route, end)
+
+    def _remove_turn_end(self, route: Route, end: int) -> None:
+        parent = self._last_chunk_hash(route, end)
+        route.turn_ends.remove(end)
+        del self._turn_ends[parent][route.id, end]
+        if not self._turn_ends[parent]:
+            del self._turn_ends[parent]
+        if end % TAIL_TOKENS == 0:
+            self.journal.remove(route.id, self._prefix_hash(route, end))
+
+    def _set_indexed_pages(self, route: Route, new: range) -> None:
+        """Index exactly these page table indices of the route, in time proportional to the change."""
+        old, page = route.indexed_pages, self._sizes.page
+        if old and old.start:
+            parent = self._last_chunk_hash(route, (old.start + 1) * page)
+            self._window_starts[parent].remove(route.id)
+            if not self._window_starts[parent]:
+                del self._window_starts[parent]
+        if new and new.start:
+            self._window_starts.setdefault(self._last_chunk_hash(route, (new.start + 1) * page), set()).add(route.id)
+        for index in _range_difference(old, new):
+            self._remove_page(route, index)
+        for index in _range_difference(new, old):
+            self._pages.setdefault(route.page_hashes[index], {})[route.id] = route
+            self._advertise_page(route, index)
+        route.indexed_pages = new
+
+    def _advertise_page(self, route: Route, index: int) -> None:
+        prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
+        if end % self._sizes.chunk == 0:
+            self.journal.add(route.id, prefix_hash, end, route.namespace.fingerprint)
+        elif prefix_hash in self._recent_pages:
+            self._recent_pages.move_to_end(prefix_hash)
+        elif index < MAX_ADVERTISED_PAGES:  # A longer route would push out its own pages on every use.
+            self._recent_pages[prefix_hash] = None
+            self.journal.add(_RECENTLY_USED, prefix_hash, end, route.namespace.fingerprint)
+            if len(self._recent_pages) > MAX_ADVERTISED_PAGES:
+                self.journal.remove(_RECENTLY_USED, self._recent_pages.popitem(last=False)[0])
+
+    def _remove_page(self, route: Route, index: int) -> None:
+        prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
+        routes = self._pages[prefix_hash]
+        del routes[route.id]
+        if not routes:
+            del self._pages[prefix_hash]
+        if end % self._sizes.chunk == 0:
+            self.journal.remove(route.id, prefix_hash)
+        elif not routes and prefix_hash in self._recent_pages:
+            del self._recent_pages[prefix_hash]
+            self.journal.remove(_RECENTLY_USED, prefix_hash)
+
+    def _last_chunk_hash(self, route: Route, position: int) -> str:
+        return route.parent_hash(position // self._sizes.chunk)
+
+    def _prefix_hash(self, route: Route, end: int) -> str:
+        start = self._sizes.chunk_start(end - 1)
+        return node_hash(self._last_chunk_hash(route, start), route.tokens[start:end])
+
+    # --- Integrity ---
+
+    def find_inconsistencies(self, routes: Collection[Route]) -> Iterator[str]:
+        """Describe each difference between the index and the routes."""
+        expected_pages: dict[str, dict[int, Route]] = {}
+        expected_turn_ends: dict[str, dict[tuple[int, int], Route]] = {}
+        for route in routes:
+            for index in route.indexed_pages:
+                prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
+                expected_pages.setdefault(prefix_hash, {})[route.id] = route
+                wrong_hash = end % self._sizes.chunk == 0 and self._last_chunk_hash(route, end) != prefix_hash
+                if wrong_hash or not self._can_start_at(route, end):
+                    yield f"route {route.id} is indexed at {end} but cannot be continued there"
+            for end in route.turn_ends:
+                expected_turn_ends.setdefault(self._last_chunk_hash(route, end), {})[route.id, end] = route
+                if not self._can_start_at(route, end):
+                    yield f"route {route.id} has a turn end at {end} but cannot be continued there"
+        if (self._pages, self._turn_ends) != (expected_pages, expected_turn_ends):
+            yield "the prefix cache and the routes list different positions"
+        if not self._recent_pages.keys() <= self._pages.keys():
+            yield "a page is advertised but not cached"
+
+
+def _range_difference(left: range, right: range) -> list[int]:
+    """Return the members of `left` that are not in `right`."""
+    return [*range(left.start, min(left.stop, right.start)), *range(max(left.start, right.stop), left.stop)]

@@ -1,0 +1,38 @@
+"""A range of KV cache described in tokens. It names no pages, so it may cross the engine interface."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from segue.controller.protocol import AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointRange:
+    """One chunk of computed KV cache that is ready to be stored. It does not keep its pages from being evicted.
+
+    Attributes:
+        route: Id of the cached token sequence that the range belongs to. Ids are never reused.
+        assignment: The request attempt that computed the range.
+        fingerprint: The model's fingerprint.
+        owner: The tenant's component in object keys.
+        parent: Hash of the preceding chunk, or the root hash of the model and tenant.
+        hash: This chunk's hash, which covers `parent` and `tokens`.
+        start: Position of the first token.
+        end: Position after the last token.
+        tail: Whether this is a final, partial chunk. Its length is then a multiple of 16.
+        tokens: Token ids at positions [start, end).
+        traceparent: The request's W3C trace context, or empty. The request may end before its checkpoint starts.
+    """
+
+    route: int
+    assignment: AssignmentId
+    fingerprint: str
+    owner: str
+    parent: str
+    hash: str
+    start: int
+    end: int
+    tail: bool
+    tokens: tuple[int, ...] = field(repr=False)
+    traceparent: str = field(default="", compare=False)

@@ -1,0 +1,651 @@
+"""`TunnelPool`: the tunnel pool's public interface and all of its I/O.
+
+The pool keeps a few tunnels (*writers*) open to each worker endpoint, and `bind` opens a route for one request on one
+of them. All decisions are made by `core.PoolCore`. This module sends it events and applies the effects that it returns.
+Dials, probes and generation commits run in their own tasks and report back with further events.
+
+Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
+registry's binding lock, so it never sees a half-finished change to the set of writers.
+
+A *generation* is a set of tunnels that replaces the previous set in one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from segue.supervision import spawn
+from segue.tunnel import (
+    EXPECTED_ENDS,
+    Carrier,
+    ChannelFullError,
+    ChannelLimits,
+    Closed,
+    CloseReason,
+    Handlers,
+    Merge,
+    OnClosed,
+    Registry,
+    Route,
+    Side,
+    Tunnel,
+    TunnelClosedError,
+    TunnelConfig,
+    never_merge,
+)
+from segue.tunnel.registry import run_callback
+
+from .core import PoolCore
+from .events import (
+    BeginShutdown,
+    BindHeld,
+    CommitGeneration,
+    Connected,
+    DialAbandoned,
+    DialFailed,
+    DrainWorker,
+    Effects,
+    EndReason,
+    HealthChanged,
+    Identified,
+    MapRead,
+    Notice,
+    PoolEvent,
+    ProbeEnded,
+    RouteBound,
+    RouteUnbound,
+    SetPolicy,
+    SwapGeneration,
+    Tick,
+    WriterEnded,
+)
+from .generation import GenerationKey
+from .model import CellTarget, Endpoint, PoolBugError, Target, WriterId
+from .policy import PoolPolicy
+from .readiness import Direct, Hold, Readiness, Refusal, Refuse, admit_without_coverage
+from .refill import Dial
+from .telemetry import PoolSnapshot, take_snapshot
+
+_LOG = logging.getLogger(__name__)
+_CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close gracefully.
+_LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
+
+
+class PoolError(Exception):
+    """Base class of the errors that the pool raises from `bind`."""
+
+
+class NoCoverageError(PoolError):
+    """No tunnel to the target is available, and the policy allows no further waiting."""
+
+    def __init__(self, target: Target, reason: Refusal, readiness: Readiness, waited_s: float) -> None:
+        super().__init__(
+            f"no tunnel to {_describe_target(target)} ({reason.value}, waited {waited_s:.1f} s;"
+            f" the pool is {readiness}): offer it to another worker, or try again later"
+        )
+        self.target, self.reason, self.readiness, self.waited_s = target, reason, readiness, waited_s
+
+
+class PoolClosingError(NoCoverageError):
+    """The pool is shutting down and opens no new routes."""
+
+
+class GoDirectError(PoolError):
+    """No tunnel to the target is available, and the policy tells the caller to use a dedicated RPC."""
+
+    def __init__(self, target: Target) -> None:
+        super().__init__(f"no tunnel to {_describe_target(target)}: the pool policy requires a direct call")
+        self.target = target
+
+
+def _describe_target(target: Target) -> str:
+    if isinstance(target, CellTarget):
+        return f"any worker of cell {target.cell}"
+    return f"worker {target.worker}" + (f" at epoch {target.epoch}" if target.epoch else "")
+
+
+Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
+"""Opens a stream to an endpoint for the lifetime of one tunnel. Any exception counts as a failed dial."""
+
+
+@dataclass(frozen=True, slots=True)
+class Writer:
+    """A tunnel that has been published, that is, added to the pool."""
+
+    writer: WriterId
+    tunnel: Tunnel
+    endpoint: Endpoint
+    generation: int
+
+
+@dataclass(frozen=True, slots=True)
+class WriterLoss:
+    """How a writer's tunnel ended. `superseded` is true if a newer worker process replaced its peer."""
+
+    closed: Closed
+    superseded: bool
+
+    @property
+    def orderly(self) -> bool:
+        """Whether either side closed the tunnel deliberately and the worker process was not replaced."""
+        return self.closed.reason in EXPECTED_ENDS and not self.superseded
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """Callbacks of the pool's owner. They run on the event loop and must not block.
+
+    Attributes:
+        merge: Combines two adjacent payloads of a congested route.
+        on_control: Receives control messages, such as heartbeats. Those sent before publication are dropped.
+        on_route_dropped: Receives the id of a route that was dropped because of congestion.
+        on_writer_up: Called when a tunnel is published.
+        on_writer_lost: Called when a published tunnel ends.
+        on_notice: Receives messages for the operator.
+        on_readiness: Called when the pool's readiness changes.
+        crashed: Called once if the state machine raises. The pool is then unusable and the process should exit.
+    """
+
+    merge: Merge = never_merge
+    on_control: Callable[[Tunnel, bytes], None] | None = None
+    on_route_dropped: Callable[[int, CloseReason], None] | None = None
+    on_writer_up: Callable[[Writer], None] | None = None
+    on_writer_lost: Callable[[Writer, WriterLoss], None] | None = None
+    on_notice: Callable[[Notice], None] | None = None
+    on_readiness: Callable[[Readiness], None] | None = None
+    crashed: Callable[[BaseException], None] | None = None
+
+
+class PublicationGuard:
+    """The locks that are held while a writer is published or a generation is committed.
+
+    They are always acquired in the order writers, registry binding, reinit. The holder must not await, so a
+    cancellation arrives either before the change or after all of it. A bind takes only the binding lock, and removing a
+    tunnel or route takes no lock.
+    """
+
+    def __init__(self, binding: asyncio.Lock) -> None:
+        self.writers = asyncio.Lock()
+        self.binding = binding
+        self.reinit = asyncio.Lock()
+        self._held: AsyncExitStack | None = None
+
+    @property
+    def held(self) -> bool:
+        """Whether a task holds all three locks."""
+        return self._held is not None
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as acquiring:
+            for lock in (self.writers, self.binding, self.reinit):
+                await acquiring.enter_async_context(lock)
+            self._held = acquiring.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        held, self._held = self._held, None
+        assert held is not None
+        # Releasing a lock never suspends, so this cannot be cancelled halfway.
+        await held.aclose()
+
+
+@dataclass(frozen=True, slots=True)
+class PoolStatus:
+    """A snapshot of the core together with the route registry's counts."""
+
+    pool: PoolSnapshot
+    routes: int
+    bindings: int
+    permits: int
+    held: int  # Binds that are waiting for a tunnel.
+    route_ends: dict[str, int]  # Cumulative count of closed routes, by reason.
+    dropped: dict[str, int]  # Cumulative count of dropped or refused messages, by reason.
+
+
+class TunnelPool:
+    """A self-healing pool of tunnels to workers. Use it as an async context manager inside the registry's.
+
+    Args:
+        registry: Tracks the routes of the pool's tunnels.
+        connect: Opens the stream for a new tunnel.
+        hooks: The owner's callbacks.
+        policy: The initial settings.
+        config: Tunnel settings that the policy does not override.
+        clock: Returns monotonic seconds, for the pool and its tunnels.
+        rng: The source of jitter and of random tunnel selection.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        connect: Connect,
+        hooks: Hooks | None = None,
+        policy: PoolPolicy | None = None,
+        *,
+        config: TunnelConfig | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        rng: random.Random | None = None,
+    ) -> None:
+        policy = _with_detected_cores(policy or PoolPolicy())
+        self._registry = registry
+        self._hooks = hooks or Hooks()
+        self._base_config = config or TunnelConfig()
+        self._clock = clock
+        self._core = PoolCore(policy, rng or random.Random(), clock())  # noqa: S311 - not used for secrets
+        self._config = _tunnel_config(policy, self._base_config)
+        self._guard = PublicationGuard(registry.binding_lock)
+        self._connect = connect
+        self._handlers = Handlers(
+            merge=self._hooks.merge,
+            on_control=self._on_control,
+            on_route_dropped=self._hooks.on_route_dropped,
+            on_tunnel_lost=self._on_tunnel_lost,
+        )
+        self._writers: dict[WriterId, Writer] = {}
+        self._by_tunnel: dict[int, Writer] = {}
+        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._commit_task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._state_changed = asyncio.Event()
+        self._released = asyncio.Event()
+        self._held = 0
+        self._crashed = False
+        registry.max_connections = policy.max_connections
+
+    async def __aenter__(self) -> Self:
+        self._feed(Tick())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Abort all remaining tunnels. Call `shutdown` first to close them gracefully."""
+        if not self._crashed:
+            self._feed(BeginShutdown(0.0))
+        if self._timer is not None:
+            self._timer.cancel()
+        tasks = [*self._writer_tasks.values(), *self._background_tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # --- Public interface ---
+
+    def observe(self, endpoints: Sequence[Endpoint], revision: int) -> None:
+        """Give the pool the complete endpoint map. Call this whenever the map is read."""
+        self._feed(MapRead(tuple(endpoints), revision))
+
+    async def bind(
+        self,
+        target: Target,
+        first_payload: bytes,
+        on_closed: OnClosed | None = None,
+        *,
+        wait_s: float = float("inf"),
+    ) -> Route:
+        """Open a route to `target` and queue its first payload. No route exists if this raises.
+
+        Args:
+            target: The worker or cell to reach.
+            first_payload: The message that opens the route.
+            on_closed: Called exactly once when the route ends.
+            wait_s: Maximum wait for a tunnel. The policy's `no_coverage_wait_s` also applies.
+
+        Raises:
+            NoCoverageError: If no tunnel became available (PoolClosingError during shutdown).
+            GoDirectError: If there is no tunnel and the policy asks for a direct call.
+            ChannelFullError: If the send queue of every eligible tunnel is full.
+            PayloadTooLargeError: If the payload does not fit in a frame.
+            TooManyRoutesError: If `max_connections` routes are open.
+        """
+        started = self._clock()
+        while True:
+            async with self._registry.binding_lock:
+                route = self._try_bind(target, first_payload, on_closed)
+            if route is not None:
+                return route
+            waited = self._clock() - started
+            admission = admit_without_coverage(self.policy, self.readiness, self._held, waited)
+            match admission:
+                case Direct():
+                    raise GoDirectError(target)
+                case Refuse(reason):
+                    kind = PoolClosingError if reason is Refusal.CLOSING else NoCoverageError
+                    raise kind(target, reason, self._core.readiness, waited)
+                case Hold() if waited >= wait_s:
+                    raise NoCoverageError(target, Refusal.NO_COVERAGE, self._core.readiness, waited)
+                case Hold(max_wait_s):
+                    await self._hold(target, min(max_wait_s, wait_s - waited))
+
+    def can_bind(self, target: Target) -> bool:
+        """Return whether a tunnel to the target is available now."""
+        return bool(self._core.candidates(target, self._load_of))
+
+    def drained(self, worker: str) -> frozenset[str]:
+        """Return the worker's addresses that an operator has drained."""
+        return self._core.drained(worker)
+
+    def identify(self, tunnel: Tunnel, epoch: int) -> None:
+        """Record the epoch that a worker reported on a tunnel, so that tunnels to an old process can be closed."""
+        writer = self._by_tunnel.get(tunnel.tunnel_id)
+        if writer is not None:
+            self._feed(Identified(writer.writer, epoch))
+
+    def drain(self, worker: str, address: str = "", *, drained: bool = True) -> None:
+        """Stop (or resume) opening routes to a worker, at one address or at all. Open routes continue."""
+        self._feed(DrainWorker(worker, address, drained))
+
+    def swap(self) -> None:
+        """Replace every tunnel by starting a new generation."""
+        self._feed(SwapGeneration())
+
+    def set_policy(self, policy: PoolPolicy) -> None:
+        """Apply new settings to the pool and its live tunnels without interrupting open routes."""
+        policy = _with_detected_cores(policy)
+        self._config = _tunnel_config(policy, self._base_config)
+        self._registry.max_connections = policy.max_connections
+        for writer in self._writers.values():
+            writer.tunnel.reconfigure(self._config)
+        self._feed(SetPolicy(policy))
+
+    @property
+    def policy(self) -> PoolPolicy:
+        """The current settings."""
+        return self._core.policy
+
+    @property
+    def readiness(self) -> Readiness:
+        """Whether the pool should receive traffic, and the reason if not."""
+        return self._core.readiness
+
+    def status(self) -> PoolStatus:
+        """Return a snapshot of the pool's state and counters."""
+        usage, counters = self._registry.snapshot(), self._registry.counters
+        return PoolStatus(
+            take_snapshot(self._core, self._clock()),
+            usage.routes,
+            usage.bindings,
+            usage.permits,
+            self._held,
+            dict(counters.routes_closed),
+            {
+                "no_route": counters.no_route,
+                "channel_closed": counters.channel_closed,
+                "channel_full": counters.channel_full,
+                "too_many_routes": counters.too_many_routes,
+            },
+        )
+
+    def writers(self) -> tuple[Writer, ...]:
+        """Return all published tunnels that have not ended."""
+        return tuple(self._writers.values())
+
+    async def wait_ready(self, timeout_s: float) -> bool:
+        """Wait until the pool is ready. Return False on timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self._core.readiness.ready:
+                    await self._state_changed.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def shutdown(self, grace_s: float) -> bool:
+        """Refuse new routes, give open ones `grace_s` to finish and close all tunnels. Return False on timeout."""
+        self._feed(BeginShutdown(grace_s))
+        try:
+            async with asyncio.timeout(grace_s + _CLOSE_TIMEOUT_S):
+                await self._released.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    # --- Dialing ---
+
+    async def _run_writer(self, dial: Dial) -> None:
+        """Dial an endpoint, publish the tunnel and keep it running until it ends."""
+        published = False
+        try:
+            with self._core.replacements.reservation(dial.writer):
+                async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
+                    async with self._guard:
+                        published = self._publish(dial, tunnel)
+                    if not published:
+                        tunnel.close(CloseReason.RETIRED, "its generation or endpoint was removed during the dial")
+        except PoolBugError:
+            raise
+        except Exception as error:  # The caller's `connect` may raise anything.
+            if published:
+                _LOG.exception("tunnel to worker %s failed", dial.endpoint.worker)
+            else:
+                _LOG.debug("cannot reach worker %s: %r", dial.endpoint.worker, error)
+                self._feed(DialFailed(dial.writer))
+
+    def _on_writer_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
+        # A task that is cancelled before its first step never runs, so it cannot report the cancellation itself.
+        del self._writer_tasks[writer]
+        if writer in self._core.refill.dials:
+            self._feed(DialAbandoned(writer))
+
+    async def _probe(self, endpoint: Endpoint) -> None:
+        """Open a tunnel, close it again and report whether the endpoint answered."""
+        succeeded = False
+        try:
+            async with self._open_tunnel(endpoint, Handlers()) as tunnel:
+                succeeded = True
+                tunnel.close(CloseReason.DONE, "probe finished")
+        except Exception as error:
+            _LOG.debug("probe of worker %s failed: %r", endpoint.worker, error)
+        finally:
+            self._feed(ProbeEnded(endpoint.key, succeeded))
+
+    @asynccontextmanager
+    async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
+        """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
+        timeout_s = self.policy.connect_timeout_s
+        async with asyncio.timeout(timeout_s) as deadline, self._connect(endpoint) as carrier:
+            tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
+            running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
+            try:
+                await tunnel.ready(timeout_s)
+                deadline.reschedule(None)
+                yield tunnel
+                await running
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+
+    def _publish(self, dial: Dial, tunnel: Tunnel) -> bool:
+        """Offer a connected tunnel to the core and return whether it was accepted. The caller holds the guard."""
+        assert self._guard.held
+        if tunnel.closed is not None:
+            raise TunnelClosedError(tunnel.closed)
+        writer = Writer(dial.writer, tunnel, dial.endpoint, dial.generation)
+        self._writers[dial.writer] = self._by_tunnel[tunnel.tunnel_id] = writer
+        effects = self._handle(Connected(dial.writer))
+        if dial.writer in effects.refused:
+            del self._writers[dial.writer], self._by_tunnel[tunnel.tunnel_id]
+        elif self._hooks.on_writer_up is not None:
+            run_callback(self._registry.counters, self._hooks.on_writer_up, writer)
+        self._apply(effects)
+        return dial.writer not in effects.refused
+
+    # --- Driving the core ---
+
+    def _feed(self, event: PoolEvent) -> None:
+        """Pass an event to the core and apply the resulting effects."""
+        if not self._crashed:
+            self._apply(self._handle(event))
+
+    def _handle(self, event: PoolEvent) -> Effects:
+        try:
+            return self._core.handle(event, self._clock())
+        except BaseException as error:
+            self._crashed = True
+            if self._hooks.crashed is not None:
+                self._hooks.crashed(error)
+            raise
+
+    def _apply(self, effects: Effects) -> None:
+        hooks = self._hooks
+        for close in effects.closes:
+            writer = self._writers.get(close.writer)
+            if writer is not None:
+                reason = CloseReason.RETIRED if self._core.running else CloseReason.SHUTDOWN
+                writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
+        for cancelled in effects.cancels:
+            task = self._writer_tasks.get(cancelled)
+            if task is not None and not task.cancelling():
+                task.cancel()
+        for dial in effects.dials:
+            task = spawn(self._run_writer(dial), name=f"writer {dial.writer}")
+            self._writer_tasks[dial.writer] = task
+            task.add_done_callback(partial(self._on_writer_task_done, dial.writer))
+        for endpoint in effects.probes:
+            self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
+        if effects.commit is not None and (self._commit_task is None or self._commit_task.done()):
+            self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
+        counters = self._registry.counters
+        if hooks.on_notice is not None:
+            for notice in effects.notices:
+                run_callback(counters, hooks.on_notice, notice)
+        if effects.readiness is not None and hooks.on_readiness is not None:
+            run_callback(counters, hooks.on_readiness, effects.readiness)
+        if effects.retry_binds or effects.readiness is not None:
+            self._state_changed.set()
+            self._state_changed = asyncio.Event()
+        if effects.released:
+            self._released.set()
+        if effects.wake_at is not None:
+            self._set_timer(effects.wake_at)
+
+    async def _commit(self, key: GenerationKey) -> None:
+        async with self._guard:
+            self._feed(CommitGeneration(key))
+
+    # --- Binding and callbacks ---
+
+    def _try_bind(self, target: Target, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
+        """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
+        full: ChannelFullError | None = None
+        for record in self._core.candidates(target, self._load_of):
+            writer = self._writers[record.writer]
+            try:
+                route = writer.tunnel.open_locked(first_payload, self._track_close(writer.writer, on_closed))
+            except ChannelFullError as error:
+                full = error
+                continue
+            except TunnelClosedError:
+                continue  # The tunnel is closing, and the core has not been notified yet.
+            self._core.selector.record_choice(target, writer.writer)
+            self._feed(RouteBound(writer.writer))
+            return route
+        if full is not None:
+            raise full
+        return None
+
+    def _load_of(self, writer: WriterId) -> int:
+        tunnel = self._writers[writer].tunnel
+        return tunnel.routes + tunnel.writer.waiting_items
+
+    def _track_close(self, writer: WriterId, on_closed: OnClosed | None) -> OnClosed:
+        def on_route_closed(route: Route, closed: Closed) -> None:
+            self._feed(RouteUnbound(writer))
+            if on_closed is not None:
+                on_closed(route, closed)
+
+        return on_route_closed
+
+    async def _hold(self, target: Target, wait_s: float) -> None:
+        state_changed = self._state_changed
+        self._held += 1
+        try:
+            self._feed(BindHeld(target))
+            async with asyncio.timeout(wait_s):
+                await state_changed.wait()
+        except TimeoutError:
+            return
+        finally:
+            self._held -= 1
+
+    def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
+        if self._hooks.on_control is not None and tunnel.tunnel_id in self._by_tunnel:
+            self._hooks.on_control(tunnel, payload)
+
+    def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
+        writer = self._by_tunnel.pop(tunnel.tunnel_id, None)
+        if writer is None:
+            return  # The tunnel was never published.
+        del self._writers[writer.writer]
+        record = self._core.inventory.get(writer.writer)
+        superseded = record is not None and record.superseded
+        self._feed(WriterEnded(writer.writer, _end_reason(closed)))
+        if self._hooks.on_writer_lost is not None:
+            run_callback(self._registry.counters, self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
+
+    def _set_timer(self, wake_at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        delay = max(0.001, wake_at - self._clock())
+        self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        for writer in tuple(self._writers.values()):
+            reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
+            record = self._core.inventory.get(writer.writer)
+            if record is not None and reasons != record.degraded:
+                self._feed(HealthChanged(writer.writer, reasons))
+        self._feed(Tick())
+
+    def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
+        task = spawn(work, name=name)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
+        return task
+
+
+def _end_reason(closed: Closed) -> EndReason:
+    if not closed.by_peer:
+        return EndReason.CLOSED if closed.reason in EXPECTED_ENDS else EndReason.LOST
+    if closed.reason is CloseReason.IDLE:
+        return EndReason.IDLE
+    return EndReason.LEAVING if closed.reason in _LEAVING else EndReason.LOST
+
+
+def _tunnel_config(policy: PoolPolicy, base: TunnelConfig) -> TunnelConfig:
+    """Apply the policy's per-tunnel settings to `base`. High watermarks are three quarters of the limits."""
+    return replace(
+        base,
+        ping_interval_s=policy.keepalive_s,
+        ping_jitter_s=policy.keepalive_jitter_s,
+        route=ChannelLimits(
+            max_items=policy.route_items,
+            max_bytes=policy.route_bytes,
+            high_items=policy.route_items * 3 // 4,
+            high_bytes=policy.route_bytes * 3 // 4,
+            congested_s=policy.route_congested_s,
+        ),
+        health=replace(
+            base.health, ping_multiple=policy.degraded_ping_multiple, good_to_clear=policy.degraded_clear_pings
+        ),
+    )
+
+
+def _with_detected_cores(policy: PoolPolicy) -> PoolPolicy:
+    return policy if policy.cores else policy.updated(cores=len(os.sched_getaffinity(0)))

@@ -1,0 +1,269 @@
+"""Refill: pace the dials that bring each worker endpoint up to its target number of writers (tunnels).
+
+A failing endpoint is first retried quickly, then with exponential backoff, and finally quarantined. It is also
+quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell (a
+model in a zone) cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
+
+This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
+
+A *generation* is a set of tunnels that replaces the previous set in one step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from segue.backoff import Backoff
+
+from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
+from .policy import PoolPolicy
+
+
+def redial_delay_s(policy: PoolPolicy, failures: int, outage: bool, rng: RandomSource) -> float:
+    """Return the delay before the next dial after `failures` consecutive failures (at least 1).
+
+    Full jitter keeps routers that lost the same worker from reconnecting simultaneously.
+    """
+    if failures <= policy.fast_retries:
+        return rng.uniform(0.0, policy.fast_retry_s)
+    ceiling = min(policy.reconnect_max_s, policy.outage_reconnect_max_s) if outage else policy.reconnect_max_s
+    backoff = Backoff(policy.reconnect_min_s, ceiling, jitter=1.0)
+    return backoff.delay_s(failures - policy.fast_retries, rng.uniform(0.0, 1.0))
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """A dial in flight. The new writer may join only `generation`; `replaces` is its predecessor, if any."""
+
+    writer: WriterId
+    endpoint: Endpoint
+    generation: int
+    replaces: WriterId | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DialRequest:
+    """A dial that the pool needs, before rate limits are applied."""
+
+    endpoint: Endpoint
+    generation: int
+    replaces: WriterId | None = None
+
+
+@dataclass(slots=True)
+class DialHistory:
+    """The recent failures of one endpoint."""
+
+    failures: int = 0  # Consecutive failed dials.
+    flaps: int = 0  # Consecutive writers that broke shortly after connecting.
+    last_flap: float = float("-inf")
+    next_at: float = float("-inf")  # The earliest time of the next dial.
+    failed_at: float = float("-inf")  # The time of the last failed dial or lost writer.
+    quarantined_until: float | None = None
+
+
+@dataclass(slots=True)
+class RefillCounts:
+    """Cumulative counts for telemetry."""
+
+    dials: int = 0
+    failures: int = 0
+    stale: int = 0  # Dials that connected after their generation or endpoint was removed.
+    flaps: int = 0
+    quarantines: int = 0
+
+
+class Refill:
+    """Tracks the dials in flight and each endpoint's backoff and quarantine."""
+
+    def __init__(self) -> None:
+        self.dials: dict[WriterId, Dial] = {}
+        self.counts = RefillCounts()
+        self._by_endpoint: dict[EndpointKey, dict[WriterId, Dial]] = {}
+        self._histories: dict[EndpointKey, DialHistory] = {}
+        self._last_writer = 0
+
+    def begin(self, request: DialRequest) -> Dial:
+        """Assign a writer id to a request and record the dial as in flight."""
+        self._last_writer += 1
+        dial = Dial(self._last_writer, request.endpoint, request.generation, request.replaces)
+        self.dials[dial.writer] = dial
+        self._by_endpoint.setdefault(request.endpoint.key, {})[dial.writer] = dial
+        self.counts.dials += 1
+        return dial
+
+    def end(self, writer: WriterId) -> Dial | None:
+        """Remove and return a finished dial, or return None if it is not in flight."""
+        dial = self.dials.pop(writer, None)
+        if dial is not None:
+            siblings = self._by_endpoint[dial.endpoint.key]
+            del siblings[writer]
+            if not siblings:
+                del self._by_endpoint[dial.endpoint.key]
+        return dial
+
+    def connected(self, key: EndpointKey) -> None:
+        """Clear the endpoint's backoff and quarantine after a successful dial."""
+        history = self._history(key)
+        history.failures, history.next_at, history.quarantined_until = 0, float("-inf"), None
+
+    def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float) -> bool:
+        """Record a failed dial. Return True if the endpoint is quarantined as a result."""
+        self.counts.failures += 1
+        history = self._history(key)
+        history.failures += 1
+        history.failed_at = now
+        history.next_at = now + redial_delay_s(policy, history.failures, outage, rng)
+        if outage or history.failures < policy.quarantine_failures:
+            return False
+        return self._quarantine(history, policy, now)
+
+    def writer_lost(
+        self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
+    ) -> bool:
+        """Record a broken tunnel. Return True if the endpoint is quarantined as a result.
+
+        Tunnels that break together count as one flap, because only a tunnel opened after the last flap adds another.
+        """
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + rng.uniform(0.0, policy.fast_retry_s))
+        if now - opened_at >= policy.flap_s:
+            history.flaps = 0
+            return False
+        if opened_at < history.last_flap:
+            return False
+        self.counts.flaps += 1
+        history.flaps += 1
+        history.last_flap = now
+        if outage:
+            history.next_at = max(
+                history.next_at, now + redial_delay_s(policy, policy.fast_retries + history.flaps, True, rng)
+            )
+            return False
+        return history.flaps >= policy.flap_limit and self._quarantine(history, policy, now)
+
+    def worker_left(self, key: EndpointKey, policy: PoolPolicy, now: float) -> None:
+        """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + policy.reconnect_min_s)
+
+    def reset(self, key: EndpointKey) -> None:
+        """Forget the endpoint's failures, for example after a worker restart or a successful probe."""
+        self._histories.pop(key, None)
+
+    def quarantined(self, key: EndpointKey, now: float) -> bool:
+        """Return whether the endpoint is in quarantine."""
+        history = self._histories.get(key)
+        return history is not None and history.quarantined_until is not None and now < history.quarantined_until
+
+    def failing(self, key: EndpointKey, policy: PoolPolicy, now: float) -> bool:
+        """Return whether the endpoint has used up its fast retries or is quarantined."""
+        history = self._histories.get(key)
+        return history is not None and (history.failures > policy.fast_retries or self.quarantined(key, now))
+
+    def blocked_until(self, key: EndpointKey, outage: PoolPolicy | None = None) -> float:
+        """Return the earliest time of the next dial. Pass the policy as `outage` for an endpoint in outage mode."""
+        history = self._histories.get(key)
+        if history is None:
+            return float("-inf")
+        if outage is not None:
+            return min(history.next_at, history.failed_at + outage.outage_reconnect_max_s)
+        return max(history.next_at, history.quarantined_until or float("-inf"))
+
+    def failures(self, key: EndpointKey) -> int:
+        """Return the endpoint's number of consecutive failed dials."""
+        history = self._histories.get(key)
+        return history.failures if history is not None else 0
+
+    def of_endpoint(self, key: EndpointKey) -> list[Dial]:
+        """Return the endpoint's dials in flight."""
+        return list(self._by_endpoint.get(key, {}).values())
+
+    def allowed(
+        self, requests: Sequence[DialRequest], policy: PoolPolicy, now: float, outage: Collection[EndpointKey] = ()
+    ) -> tuple[list[DialRequest], float | None]:
+        """Apply backoff and concurrency limits to dial requests.
+
+        A cell has at most `dials_per_cell` dials in flight, and an endpoint whose last dial failed has at most one.
+        `outage` lists the endpoints that are currently in outage mode.
+
+        Returns:
+            The requests that may start now, in order, and the time when the next backoff ends, if there is one.
+        """
+        per_cell: Counter[Cell] = Counter(cell for dial in self.dials.values() for cell in dial.endpoint.cells)
+        in_flight: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
+        chosen: list[DialRequest] = []
+        wake_at: float | None = None
+        for request in requests:
+            key, cells = request.endpoint.key, request.endpoint.cells
+            until = self.blocked_until(key, policy if key in outage else None)
+            if now < until:
+                wake_at = until if wake_at is None else min(wake_at, until)
+                continue
+            if any(per_cell[cell] >= policy.dials_per_cell for cell in cells):
+                continue
+            if in_flight[key] and self.failures(key):
+                continue
+            per_cell.update(cells)
+            in_flight[key] += 1
+            chosen.append(request)
+        return chosen, wake_at
+
+    def check(self) -> None:
+        """Raise PoolBugError if the dials and their index disagree."""
+        for writer, dial in self.dials.items():
+            if writer != dial.writer or writer > self._last_writer:
+                raise PoolBugError(f"dial {dial.writer} is stored under id {writer} (last id: {self._last_writer})")
+        listed = {writer for dials in self._by_endpoint.values() for writer in dials}
+        if listed != set(self.dials):
+            raise PoolBugError(f"dials {sorted(self.dials)} are in flight, but the index has {sorted(listed)}")
+
+    def _history(self, key: EndpointKey) -> DialHistory:
+        return self._histories.setdefault(key, DialHistory())
+
+    def _quarantine(self, history: DialHistory, policy: PoolPolicy, now: float) -> bool:
+        history.quarantined_until = now + policy.quarantine_s
+        history.flaps = 0
+        self.counts.quarantines += 1
+        return True
+
+
+class Probes:
+    """Schedules test connections to endpoints that are quarantined or have a target of zero writers.
+
+    A successful probe ends a quarantine. A failed probe has no effect, so probing never prolongs an outage.
+    """
+
+    def __init__(self) -> None:
+        self.in_flight: set[EndpointKey] = set()
+        self.completed = 0
+        self._last_probe_at: dict[EndpointKey, float] = {}
+
+    def due(self, policy: PoolPolicy, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
+        """Return the unused endpoints to probe now, and mark their probes as in flight.
+
+        The first probe is due one interval after an endpoint becomes unused.
+        """
+        unused = list(unused)
+        for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
+            del self._last_probe_at[key]
+        if not policy.probes:
+            return []
+        due = []
+        for key in unused:
+            since = self._last_probe_at.setdefault(key, now)
+            if now - since >= policy.probe_interval_s and key not in self.in_flight:
+                self._last_probe_at[key] = now
+                self.in_flight.add(key)
+                due.append(key)
+        return due
+
+    def ended(self, key: EndpointKey) -> None:
+        """Record that a probe has finished."""
+        if key in self.in_flight:
+            self.in_flight.discard(key)
+            self.completed += 1

@@ -1,0 +1,121 @@
+"""An asyncio front end to `S3Client`, used by the catalog and the CLI."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from typing import TypeVar
+
+from segue.s3.client import LIST_PAGE_SIZE, ListedObject, ObjectStat, S3Client, Upload
+from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError
+from segue.s3.settings import S3Config
+
+T = TypeVar("T")
+
+RequestObserver = Callable[[str, float, bool], None]
+"""Receives each request's operation name, its duration in seconds, and whether the store responded."""
+
+
+class AsyncS3Client:
+    """Runs S3 requests on a thread pool. Every request may raise `StoreError`, and none is retried.
+
+    Args:
+        config: The bucket and its credentials.
+        observe: Called after each request, for metrics.
+        threads: Maximum number of concurrent requests.
+        timeout_s: Maximum time to wait for a connection or for the next bytes of a response.
+    """
+
+    def __init__(
+        self, config: S3Config, observe: RequestObserver | None = None, *, threads: int = 16, timeout_s: float = 3.0
+    ) -> None:
+        self.config = config
+        self._observe = observe
+        self._executor = ThreadPoolExecutor(threads, thread_name_prefix="s3")
+        self._client = S3Client(config, connections=threads, timeout_s=timeout_s)
+
+    async def ensure_bucket(self, create: bool) -> None:
+        """Check that the bucket exists. If it does not, create it or raise `BucketMissingError`."""
+        await self._run("bucket", lambda: self._client.ensure_bucket(create))
+
+    async def stat(self, key: str) -> ObjectStat | None:
+        """Return an object's size and ETag, or None if it does not exist."""
+        return await self._run("stat", lambda: self._client.stat(key))
+
+    async def read(self, key: str, offset: int = 0, length: int = 0) -> bytes | None:
+        """Return an object's bytes, or None if it does not exist. A `length` of 0 reads to the end."""
+
+        def read_body() -> bytes | None:
+            download = self._client.download(key, offset, length)
+            if download is None:
+                return None
+            with closing(download):
+                return download.read()
+
+        return await self._run("read", read_body)
+
+    async def put(self, key: str, body: bytes) -> None:
+        """Write an object, replacing any existing one."""
+        await self._run("put", lambda: self._client.put(key, body, overwrite=True))
+
+    async def put_if_absent(self, key: str, body: bytes) -> None:
+        """Write an object unless the key exists."""
+        await self._run("put", lambda: self._client.put(key, body, overwrite=False))
+
+    async def remove(self, key: str) -> None:
+        """Delete an object if it exists."""
+        await self._run("remove", lambda: self._client.remove(key))
+
+    async def list(self, prefix: str) -> AsyncGenerator[tuple[ListedObject, ...]]:
+        """Yield the objects under `prefix` in key order, in non-empty pages."""
+        after: str | None = None
+        while page := await self._run("list", partial(self._client.list_objects, prefix, after)):
+            yield page
+            if len(page) < LIST_PAGE_SIZE:
+                return
+            after = page[-1].key
+
+    async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
+        """Yield the unfinished multipart uploads under `prefix`, in non-empty pages.
+
+        MinIO treats a prefix as an exact key, and without a prefix it also lists other buckets' uploads. This method
+        therefore lists everything and confirms each match by its key, which works on S3 as well.
+        """
+        after: Upload | None = None
+        while True:
+            page, has_more = await self._run("uploads", partial(self._client.list_uploads, "", after))
+            confirmed_ids: set[str] = set()
+            for key in {upload.key for upload in page if upload.key.startswith(prefix)}:
+                uploads_of_key, _ = await self._run("uploads", partial(self._client.list_uploads, key))
+                confirmed_ids.update(upload.upload_id for upload in uploads_of_key)
+            if matching := tuple(upload for upload in page if upload.upload_id in confirmed_ids):
+                yield matching
+            if not has_more or not page or page[-1] == after:
+                return
+            after = page[-1]
+
+    async def abort(self, upload: Upload) -> None:
+        """Delete an unfinished upload if it still exists."""
+        await self._run("abort", lambda: self._client.abort_upload(upload))
+
+    async def close(self) -> None:
+        """Cancel queued requests. Running requests finish or time out in the background."""
+        self._executor.shutdown(wait=False, cancel_futures=True)
+        self._client.close()
+
+    async def _run(self, operation: str, request: Callable[[], T]) -> T:
+        started, responded = time.monotonic(), False
+        try:
+            result = await asyncio.get_running_loop().run_in_executor(self._executor, request)
+            responded = True
+            return result
+        except (StoreResponseError, StoreDeniedError, BucketMissingError):
+            responded = True
+            raise
+        finally:
+            if self._observe is not None:
+                self._observe(operation, time.monotonic() - started, responded)

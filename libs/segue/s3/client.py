@@ -1,0 +1,298 @@
+"""A blocking S3 client for one bucket, with socket timeouts and typed errors.
+
+The client never retries, because only the caller knows how much time is left and whether a retry is worthwhile.
+"""
+
+from __future__ import annotations
+
+import http.client
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import islice
+from typing import Any, TypeVar
+
+import urllib3
+from minio import Minio
+from minio.error import S3Error
+
+from segue.s3 import minio_private
+from segue.s3.credentials import AwsCredentialChain
+from segue.s3.errors import (
+    BucketMissingError,
+    StoreDeniedError,
+    StoreError,
+    StoreResponseError,
+    StoreTimeoutError,
+    StoreUnavailableError,
+)
+from segue.s3.settings import S3Config
+
+T = TypeVar("T")
+
+LIST_PAGE_SIZE = 1_000
+"""The number of entries that S3 returns per listing request."""
+
+_NOT_FOUND_CODES = ("NoSuchKey", "NoSuchObject", "ResourceNotFound")
+_KEY_EXISTS_CODE = "PreconditionFailed"
+_DENIED_CODES = (
+    "AccessDenied",
+    "AccountProblem",
+    "AllAccessDisabled",
+    "AuthorizationHeaderMalformed",
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectStat:
+    """An object's size in bytes and its ETag, which is opaque: with encryption or parts, it is not an MD5."""
+
+    size: int
+    etag: str
+
+
+@dataclass(frozen=True, slots=True)
+class ListedObject:
+    """One entry of a listing. `modified_ms` is Unix time by the store's clock."""
+
+    key: str
+    size: int
+    modified_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """An unfinished multipart upload. `initiated_ms` is Unix time by the store's clock, or 0 if unknown."""
+
+    key: str
+    upload_id: str
+    initiated_ms: int = 0
+
+
+class Download:
+    """The body of a GET response. The caller must close it."""
+
+    def __init__(self, response: urllib3.BaseHTTPResponse, endpoint: str) -> None:
+        self._response, self._endpoint = response, endpoint
+
+    def object_size(self, *, ranged: bool) -> int | None:
+        """Return the whole object's size, or None if the store did not report it or ignored the requested range."""
+        text = self._response.headers.get("content-range" if ranged else "content-length", "").rpartition("/")[2]
+        return int(text) if text.isdigit() else None
+
+    def read(self, max_bytes: int | None = None) -> bytes:
+        """Read up to `max_bytes`, or the rest of the body. Raises `StoreError` if the connection fails."""
+        with _typed_errors(self._endpoint):
+            return self._response.read(max_bytes, decode_content=False)
+
+    def close(self) -> None:
+        """Release the connection. It is reused only if the whole body was read."""
+        self._response.close()
+        self._response.release_conn()
+
+
+class _DeadlinePool(urllib3.PoolManager):
+    """A connection pool that derives timeouts from the calling thread's deadline. minio has no per-call timeout."""
+
+    def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
+        super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED", ca_certs=ca_file)
+        self._timeout_s = timeout_s
+        self.thread_state = threading.local()
+
+    def remaining_s(self) -> float:
+        """Return the time until the calling thread's deadline, or the default timeout if it has none."""
+        deadline: float | None = getattr(self.thread_state, "deadline", None)
+        return self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
+
+    def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
+        self, method: str, url: str, redirect: bool = True, **options: Any
+    ) -> urllib3.BaseHTTPResponse:
+        try:
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+        except urllib3.exceptions.ProtocolError:
+            # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
+            # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the
+            # catalog removes, or fail to complete one twice. So send it once more on a new connection.
+            self.clear()
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+
+    def _timeout(self, method: str) -> urllib3.Timeout:
+        remaining_s = self.remaining_s()
+        idle_s = min(self._timeout_s, remaining_s)
+        # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
+        return urllib3.Timeout(connect=idle_s, read=remaining_s if method in ("PUT", "POST") else idle_s)
+
+
+class S3Client:
+    """Thread-safe access to one bucket. Every request may raise `StoreError`.
+
+    Args:
+        config: The bucket and its credentials.
+        connections: Number of connections kept open for reuse.
+        timeout_s: Maximum time to wait for a connection or for the next bytes of a response.
+    """
+
+    def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
+        self._endpoint, self._bucket = config.endpoint, config.bucket
+        self._http = _DeadlinePool(connections, timeout_s, config.ca_file)
+        self._write_headers = _encryption_headers(config)
+        self._minio = Minio(
+            config.endpoint,
+            access_key=config.access_key,
+            secret_key=config.secret_key,
+            credentials=None if config.access_key else AwsCredentialChain(config.region, self._http.remaining_s),
+            secure=config.secure,
+            region=config.region,
+            http_client=self._http,
+        )
+
+    @contextmanager
+    def deadline(self, expires_at: float) -> Iterator[None]:
+        """Limit this thread's socket timeouts to a `time.monotonic` deadline. Writes may use all the time left."""
+        self._http.thread_state.deadline = expires_at
+        try:
+            yield
+        finally:
+            self._http.thread_state.deadline = None
+
+    def ensure_bucket(self, create: bool) -> None:
+        """Check that the bucket exists. If it does not, create it or raise `BucketMissingError`."""
+        if self._request(lambda: self._minio.bucket_exists(self._bucket)):
+            return
+        if not create:
+            raise BucketMissingError(self._endpoint, self._bucket)
+        # Another replica may create it first.
+        self._request(lambda: self._minio.make_bucket(self._bucket), "BucketAlreadyOwnedByYou", "BucketAlreadyExists")
+
+    def stat(self, key: str) -> ObjectStat | None:
+        """Return an object's size and ETag, or None if it does not exist."""
+        head = self._request(lambda: self._minio.stat_object(self._bucket, key), *_NOT_FOUND_CODES)
+        return None if head is None else ObjectStat(head.size or 0, (head.etag or "").strip('"'))
+
+    def download(self, key: str, offset: int = 0, length: int = 0) -> Download | None:
+        """Start reading an object, or return None if it does not exist. A `length` of 0 reads to the end."""
+        response = self._request(
+            lambda: self._minio.get_object(self._bucket, key, offset=offset, length=length), *_NOT_FOUND_CODES
+        )
+        return None if response is None else Download(response, self._endpoint)
+
+    def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> str | None:
+        """Write an object. Return its ETag, or None if the key exists and `overwrite` is false."""
+        return self._request(
+            lambda: minio_private.put_object(
+                self._minio, self._bucket, key, body, self._write_headers, overwrite=overwrite
+            ),
+            _KEY_EXISTS_CODE,
+        )
+
+    def remove(self, key: str) -> None:
+        """Delete an object if it exists."""
+        self._request(lambda: self._minio.remove_object(self._bucket, key))
+
+    def list_objects(self, prefix: str, after: str | None = None) -> tuple[ListedObject, ...]:
+        """Return up to `LIST_PAGE_SIZE` objects in key order, starting after the key `after`."""
+        with _typed_errors(self._endpoint):
+            listing = self._minio.list_objects(self._bucket, prefix, recursive=True, start_after=after)
+            return tuple(
+                ListedObject(str(item.object_name), item.size or 0, _unix_ms(item.last_modified))
+                for item in islice(listing, LIST_PAGE_SIZE)
+            )
+
+    def create_upload(self, key: str) -> Upload:
+        """Start a multipart upload. Its parts occupy storage until it is completed or aborted."""
+        with _typed_errors(self._endpoint):
+            return Upload(key, minio_private.create_upload(self._minio, self._bucket, key, self._write_headers))
+
+    def upload_part(self, upload: Upload, number: int, body: memoryview) -> str:
+        """Send a part, numbered from 1, and return its ETag. Sending a number again replaces that part."""
+        with _typed_errors(self._endpoint):
+            return minio_private.upload_part(self._minio, self._bucket, upload.key, upload.upload_id, number, body)
+
+    def complete_upload(self, upload: Upload, part_etags: Sequence[str], *, overwrite: bool) -> str | None:
+        """Make the object visible atomically. Return its ETag, or None if the key exists and `overwrite` is false."""
+        return self._request(
+            lambda: minio_private.complete_upload(
+                self._minio, self._bucket, upload.key, upload.upload_id, part_etags, overwrite=overwrite
+            ),
+            _KEY_EXISTS_CODE,
+        )
+
+    def abort_upload(self, upload: Upload) -> None:
+        """Delete an unfinished upload if it still exists."""
+        self._request(
+            lambda: minio_private.abort_upload(self._minio, self._bucket, upload.key, upload.upload_id), "NoSuchUpload"
+        )
+
+    def list_uploads(self, prefix: str, after: Upload | None = None) -> tuple[tuple[Upload, ...], bool]:
+        """Return one page of unfinished uploads, and whether more pages follow."""
+        marker = None if after is None else (after.key, after.upload_id)
+        with _typed_errors(self._endpoint):
+            page = minio_private.list_uploads(self._minio, self._bucket, prefix, marker, LIST_PAGE_SIZE)
+        uploads = (
+            Upload(item.object_name, str(item.upload_id), _unix_ms(item.initiated_time)) for item in page.uploads
+        )
+        return tuple(uploads), page.is_truncated
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        self._http.clear()
+
+    def _request(self, send: Callable[[], T], *expected_codes: str) -> T | None:
+        """Make a request. Return None if the store responds with one of the expected error codes."""
+        try:
+            with _typed_errors(self._endpoint):
+                return send()
+        except StoreResponseError as error:
+            if error.code in expected_codes:
+                return None
+            raise
+
+
+def _encryption_headers(config: S3Config) -> dict[str, str]:
+    headers = {
+        "X-Amz-Server-Side-Encryption": config.sse,
+        "X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id": config.sse_kms_key_id,
+    }
+    return {name: value for name, value in headers.items() if value}
+
+
+@contextmanager
+def _typed_errors(endpoint: str) -> Iterator[None]:
+    try:
+        yield
+    except StoreError:
+        raise
+    except Exception as error:  # On a malformed response, minio raises arbitrary parser errors.
+        raise _translate(error, endpoint) from error
+
+
+def _translate(error: Exception, endpoint: str) -> StoreError:
+    if isinstance(error, S3Error):
+        code = _KEY_EXISTS_CODE if error.response.status == 412 else str(error.code)
+        if code in _DENIED_CODES or error.response.status == 403:
+            return StoreDeniedError(endpoint, code)
+        return StoreResponseError(endpoint, f"{code}: {error.message}", code)
+    reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+    if isinstance(error, urllib3.exceptions.SSLError):
+        remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
+        return StoreUnavailableError(endpoint, reason, remedy=remedy)
+    # urllib3 derives NewConnectionError from its timeout error, so it must be tested first.
+    if isinstance(error, urllib3.exceptions.NewConnectionError):
+        return StoreUnavailableError(endpoint, reason)
+    if isinstance(error, urllib3.exceptions.TimeoutError | TimeoutError):
+        return StoreTimeoutError(endpoint, reason)
+    if isinstance(error, urllib3.exceptions.HTTPError | http.client.HTTPException | OSError):
+        return StoreUnavailableError(endpoint, reason)
+    return StoreResponseError(endpoint, reason)
+
+
+def _unix_ms(moment: datetime | None) -> int:
+    return 0 if moment is None else int(moment.timestamp() * 1_000)

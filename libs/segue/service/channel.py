@@ -1,0 +1,34 @@
+"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import cast
+
+import grpc
+
+from segue.service import telemetry
+from segue.service.access import Role
+from segue.service.auth.reloading_channel import ReloadingChannel
+from segue.service.transport import Transport
+
+
+def open_channel(target: str, transport: Transport, server: Role | None = None) -> grpc.aio.Channel:
+    """Open a channel that connects on first use and has its own TCP connection. The caller must close it.
+
+    Args:
+        target: HOST:PORT, or any other gRPC target.
+        transport: TLS and keepalive options.
+        server: The role that the server must prove. It is required with TLS.
+
+    Raises:
+        TlsFileError: If the TLS files cannot be used.
+    """
+    options, interceptors = transport.client_options(), telemetry.client_interceptors()
+    if transport.tls is None:
+        return grpc.aio.insecure_channel(target, options=options, interceptors=interceptors)
+    if server is None:
+        raise ValueError(f"a TLS channel to {target} needs the server's role")
+    options.append(("grpc.ssl_target_name_override", server.server_name))
+    connect = partial(grpc.aio.secure_channel, target, options=options, interceptors=interceptors)
+    return cast(grpc.aio.Channel, ReloadingChannel(transport.tls, connect))

@@ -1,0 +1,352 @@
+"""Startup, readiness and graceful shutdown of a service process.
+
+    async def build(settings: RouterSettings, service: Service) -> None:
+        catalog = await service.enter(CatalogClient(settings.catalog))
+        router = Router(catalog)
+        service.add(RouterServicer(router), add_RouterServicer_to_server, "segue.v1.Router")
+        service.spawn(router.run(), "router loop")
+        service.on_drain(router.drain)
+
+    main(RouterSettings, build)
+
+Probes are served while `build` runs, and the service becomes ready when it returns. SIGTERM, SIGINT or a crash in
+background work (see `segue.supervision`) starts the shutdown:
+
+1. The service turns unready but accepts requests for another `shutdown_delay_s`.
+2. The drain callbacks run concurrently, for up to `shutdown_grace_s`. They must close long-lived streams.
+3. The gRPC server rejects new calls, and cancels running calls when the grace period ends.
+4. Background tasks are cancelled.
+5. Resources are closed in reverse order, and traces are flushed.
+
+A watchdog thread kills the process if a step hangs. The exit status is 0 after a graceful shutdown, 1 after a failed
+start or a crash, and 2 for invalid settings. A second signal exits immediately with 128 plus the signal number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import resource
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any, NoReturn, TypeVar
+
+from segue.service import logs, telemetry
+from segue.service.auth.interceptor import AccessCounters
+from segue.service.auth.tls_files import TlsCounters
+from segue.service.errors import ServiceError, StartError
+from segue.service.grpc_server import GrpcServer
+from segue.service.logs import get_logger
+from segue.service.metrics import Metrics
+from segue.service.settings import ServiceSettings, SettingsError, is_loopback, load
+from segue.service.transport import Transport
+from segue.supervision import handle_crashes
+
+S = TypeVar("S", bound=ServiceSettings)
+T = TypeVar("T")
+
+Build = Callable[[S, "Service"], Awaitable[None]]
+Drain = Callable[[float], Awaitable[None]]
+
+EXIT_OK, EXIT_FAILED, EXIT_SETTINGS = 0, 1, 2
+
+# After a crash, running requests may be waiting on the dead component, so the grace period is short.
+_CRASH_GRACE_S = 3.0
+_CLOSE_TIMEOUT_S = 5.0
+_WATCHDOG_SLACK_S = 30.0
+
+log = get_logger(__name__)
+
+
+class Service:
+    """A running service, with which `build` registers its servicers, background tasks and resources."""
+
+    def __init__(self, settings: ServiceSettings, tasks: asyncio.TaskGroup) -> None:
+        self.settings = settings
+        self.transport = Transport.of(settings)
+        self.metrics = Metrics(settings.service)
+        self._grpc = GrpcServer(settings.listen, self.transport)
+        self._started = False
+        self._tasks = tasks
+        self._background: set[asyncio.Task[None]] = set()
+        self._drains: list[Drain] = []
+        self._closers: list[tuple[str, Callable[[], Awaitable[object]]]] = []
+        self._stopping = asyncio.Event()
+        self._background_cancelled = False
+        self._unready_reason: str | None = None
+        self._failure: BaseException | None = None
+
+    def add(self, servicer: Any, register: Callable[[Any, Any], None], full_name: str) -> None:
+        """Register a servicer, given its generated `add_XServicer_to_server` and a name such as segue.v1.Router."""
+        self._grpc.add(servicer, register, full_name)
+
+    async def enter(self, resource: AbstractAsyncContextManager[T]) -> T:
+        """Enter a context manager now, and exit it at shutdown after the background tasks have stopped."""
+        value = await resource.__aenter__()
+        self.on_close(type(resource).__name__, lambda: resource.__aexit__(None, None, None))
+        return value
+
+    def on_close(self, name: str, close: Callable[[], Awaitable[object]]) -> None:
+        """Register a cleanup function. Cleanups and entered resources run in reverse order of registration."""
+        self._closers.append((name, close))
+
+    def on_drain(self, drain: Drain) -> None:
+        """Register a callback that finishes in-flight work at shutdown. It receives the seconds it may take."""
+        self._drains.append(drain)
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run a task until shutdown. If the task raises, the service stops with exit status 1.
+
+        Raises:
+            RuntimeError: If shutdown has already cancelled the background tasks.
+        """
+        if self._background_cancelled:
+            work.close()
+            raise RuntimeError(f"cannot start {name!r}: the service is shutting down")
+        task = self._tasks.create_task(self._stop_on_crash(work, name), name=name)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+    async def start(self, listen: str | None = None) -> int:
+        """Start the gRPC server, still unready, and return its port. `listen` overrides the setting.
+
+        `build` calls this only if it needs the port. Otherwise the server starts when `build` returns.
+
+        Raises:
+            StartError: If the address cannot be bound.
+        """
+        self._started = True
+        return await self._grpc.start(listen)
+
+    @property
+    def target(self) -> str:
+        """The gRPC server's address as HOST:PORT, once it has started."""
+        return self._grpc.target
+
+    async def set_ready(self, unready_reason: str | None) -> None:
+        """Mark the service unready with a reason, or ready with None. A reason set during `build` persists."""
+        if self._stopping.is_set():
+            return
+        self._unready_reason = unready_reason
+        self.metrics.set_ready(unready_reason)
+        await self._grpc.set_serving(unready_reason is None)
+
+    def stop(self, reason: str, failure: BaseException | None = None) -> None:
+        """Request a graceful shutdown without waiting for it. With a `failure`, the exit status is 1."""
+        if self._stopping.is_set():
+            if failure is not None and failure is not self._failure:
+                log.error("failure during shutdown", reason=reason, exc_info=failure)
+            return
+        self._failure = failure
+        if failure is None:
+            log.info("stopping", reason=reason)
+        else:
+            log.error("stopping on a failure", reason=reason, exc_info=failure)
+        self._stopping.set()
+
+    async def _stop_on_crash(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        try:
+            await work
+        except Exception as error:
+            self.stop(f"background task {name!r} crashed", error)
+
+    async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
+        try:
+            self._load_tls()
+            await self.metrics.start(self.settings.metrics_listen)
+            await self._unless_stopped(build(self))
+            if not self._stopping.is_set():
+                if self._grpc.has_services and not self._started:
+                    await self.start()
+                await self.set_ready(self._unready_reason)
+                listen = {"listen": self.target} if self._started else {}
+                metrics = f"{self.settings.metrics_listen.rpartition(':')[0]}:{self.metrics.port}"
+                log.info("serving", **listen, metrics=metrics)
+                await self._stopping.wait()
+        except (StartError, ServiceError) as error:
+            self._failure = error
+            self._stopping.set()
+            log.error(f"cannot start: {error}")
+        except Exception as error:
+            self.stop("start failed", error)
+        finally:
+            self._stopping.set()
+            await self._shut_down()
+
+    def _load_tls(self) -> None:
+        """Check the TLS files before a slow `build`, and export their metrics."""
+        if (tls := self.transport.tls) is not None:
+            self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
+            self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, ("method", "role"))
+        elif not is_loopback(self.settings.listen):
+            log.warning("listening beyond loopback without TLS, because `insecure` is set", listen=self.settings.listen)
+
+    async def _unless_stopped(self, work: Awaitable[None]) -> None:
+        """Await `work`, but cancel it if shutdown is requested first."""
+        work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(self._stopping.wait())
+        try:
+            await asyncio.wait({work_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            if work_task.done():
+                work_task.result()
+        finally:
+            stop_task.cancel()
+            if not work_task.done():
+                work_task.cancel()
+                await asyncio.wait({work_task}, timeout=_CLOSE_TIMEOUT_S)
+
+    async def _shut_down(self) -> None:
+        now = asyncio.get_running_loop().time
+        grace, delay = self.settings.shutdown_grace_s, self.settings.shutdown_delay_s
+        if self._failure is not None:
+            grace, delay = min(grace, _CRASH_GRACE_S), 0.0
+        _exit_after(delay + grace + _WATCHDOG_SLACK_S)
+        self.metrics.set_ready("stopping")
+        await self._grpc.begin_shutdown()
+        if self._started:
+            await asyncio.sleep(delay)
+        deadline = now() + grace
+        await self._drain(deadline)
+        if self._started:
+            await self._grpc.stop(max(0.0, deadline - now()))
+        await self._cancel_background()
+        for name, close in reversed(self._closers):
+            try:
+                async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                    await close()
+            except Exception as error:
+                log.error("closing failed", resource=name, exc_info=error)
+        await self.metrics.stop()
+        await telemetry.shutdown()
+
+    async def _drain(self, deadline: float) -> None:
+        async def run_callback(drain: Drain) -> None:
+            try:
+                await drain(max(0.0, deadline - asyncio.get_running_loop().time()))
+            except Exception as error:
+                log.error("drain failed", exc_info=error)
+
+        try:
+            async with asyncio.timeout_at(deadline), asyncio.TaskGroup() as drains:
+                for drain in self._drains:
+                    drains.create_task(run_callback(drain))
+        except TimeoutError:
+            log.warning("drain timed out after shutdown_grace_s", grace_s=self.settings.shutdown_grace_s)
+
+    async def _cancel_background(self) -> None:
+        self._background_cancelled = True
+        tasks = set(self._background)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            _, stuck = await asyncio.wait(tasks, timeout=_CLOSE_TIMEOUT_S)
+            if stuck:
+                log.error("tasks ignore cancellation", tasks=", ".join(sorted(task.get_name() for task in stuck)))
+
+
+async def serve(settings: S, build: Build[S]) -> int:
+    """Run a service on the current event loop, handling SIGTERM and SIGINT. Return the exit status."""
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(_log_loop_error)
+    try:
+        telemetry.configure(settings.service, settings.otlp_endpoint)
+    except StartError as error:
+        log.error(f"cannot start: {error}")
+        return EXIT_FAILED
+    async with asyncio.TaskGroup() as tasks:
+        service = Service(settings, tasks)
+        signals = [signal.SIGTERM, signal.SIGINT]
+        received: list[signal.Signals] = []
+
+        def on_signal(signum: signal.Signals) -> None:
+            if received:
+                log.warning("second signal: exiting immediately", signal=signum.name)
+                _exit_now(128 + signum)
+            received.append(signum)
+            service.stop(signum.name)
+
+        async def build_and_freeze(service: Service) -> None:
+            await build(settings, service)
+            _freeze_heap()
+
+        for signum in signals:
+            loop.add_signal_handler(signum, on_signal, signum)
+        try:
+            with handle_crashes(service.stop):
+                await service._run(build_and_freeze)
+        finally:
+            for signum in signals:
+                loop.remove_signal_handler(signum)
+    log.info("stopped")
+    return EXIT_OK if service._failure is None else EXIT_FAILED
+
+
+def run(settings: S, build: Build[S]) -> int:
+    """Configure logging and run a service on a new event loop. Return the exit status."""
+    logs.configure(settings.service, settings.log_level, settings.log_format)
+    _raise_open_file_limit()
+    with asyncio.Runner(loop_factory=_loop_factory(settings.uvloop)) as runner:
+        return runner.run(serve(settings, build))
+
+
+def main(settings_type: type[S], build: Build[S], argv: list[str] | None = None) -> NoReturn:
+    """Load the settings, run the service and exit the process."""
+    try:
+        settings = load(settings_type, sys.argv[1:] if argv is None else argv, os.environ)
+    except SettingsError as error:
+        sys.stderr.write(f"{error}\n")
+        sys.exit(EXIT_SETTINGS)
+    sys.exit(run(settings, build))
+
+
+def _raise_open_file_limit() -> None:
+    """Each connection takes a file descriptor, and the usual soft limit of 1,024 is less than one GPU's batch needs."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def _freeze_heap() -> None:
+    """Exclude the objects created at startup from garbage collection.
+
+    A full collection pauses all threads, for about 0.2 s with the 400,000 objects of torch and transformers.
+    """
+    gc.collect()
+    gc.freeze()
+
+
+def _loop_factory(use_uvloop: bool) -> Callable[[], asyncio.AbstractEventLoop] | None:
+    if use_uvloop:
+        try:
+            import uvloop
+        except ImportError:
+            return None
+        factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+        return factory
+    return None
+
+
+def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    log.error("unhandled event loop error", detail=context.get("message", ""), exc_info=context.get("exception"))
+
+
+def _exit_after(seconds: float) -> None:
+    """Start the watchdog. It is a thread because a blocked event loop cannot run its own timeouts."""
+
+    def force_exit() -> None:
+        sys.stderr.write(f"shutdown is stuck after {seconds:g} s: exiting\n")
+        _exit_now(EXIT_FAILED)
+
+    watchdog = threading.Timer(seconds, force_exit)
+    watchdog.daemon = True
+    watchdog.start()
+
+
+def _exit_now(code: int) -> NoReturn:
+    sys.stderr.flush()
+    sys.stdout.flush()
+    os._exit(code)

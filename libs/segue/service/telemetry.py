@@ -1,0 +1,229 @@
+"""OpenTelemetry tracing, exported over OTLP if a collector is configured.
+
+There are three ways to create a span: `span` wraps a block, `begin` and `finish` serve a phase that crosses tasks, and
+`record` adds a phase that was timed elsewhere.
+
+Only unary gRPC calls are instrumented, because Segue's streams are long-lived and carry many requests. Those requests
+pass their context in message fields, through `inject` and `extract`. A service with tracing disabled still forwards
+the context, so it does not break the trace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import grpc
+from opentelemetry import trace
+from opentelemetry.context import Context
+from opentelemetry.trace import Link, NoOpTracer, Span, SpanKind, Status, StatusCode, Tracer
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from segue.service.errors import StartError
+
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider
+
+Attributes = Mapping[str, str | bool | int | float]
+
+_PROPAGATOR = TraceContextTextMapPropagator()
+_EXPORT_INTERVAL_MS = 1_000
+_EXPORT_TIMEOUT_S = 3.0
+
+
+class TraceHeaders(NamedTuple):
+    """A W3C trace context as message fields. Both are empty outside a trace."""
+
+    traceparent: str = ""
+    tracestate: str = ""
+
+
+class _State:
+    """The process's tracer. OpenTelemetry's global provider is not used, because tests could not reset it."""
+
+    provider: TracerProvider | None = None
+    tracer: Tracer = NoOpTracer()
+
+
+def configure(service: str, endpoint: str | None, *, instance: str | None = None) -> bool:
+    """Enable tracing if `endpoint` is set, and return whether it is enabled.
+
+    Args:
+        service: The service's name, such as "router".
+        endpoint: The collector, as http://HOST:PORT or https://HOST:PORT.
+        instance: Identifies this replica. The default is the host name.
+
+    Raises:
+        StartError: If the endpoint is malformed.
+    """
+    if not endpoint:
+        return False
+    scheme, separator, address = endpoint.partition("://")
+    if not separator:
+        scheme, address = "http", endpoint
+    if scheme not in ("http", "https") or not address.rpartition(":")[2].rstrip("/").isdigit():
+        raise StartError(f"otlp_endpoint is {endpoint!r}", remedy="give http://HOST:PORT or https://HOST:PORT")
+    # Import lazily, so that a service without tracing does not load the SDK.
+    from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+    resource = Resource.create(
+        {
+            "service.name": f"segue-{service}",
+            "service.namespace": "segue",
+            "service.instance.id": instance or platform.node(),
+        }
+    )
+    exporter = OTLPSpanExporter(endpoint=f"{scheme}://{address}", insecure=scheme == "http", timeout=_EXPORT_TIMEOUT_S)
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_INTERVAL_MS))
+    _State.provider, _State.tracer = provider, provider.get_tracer("segue")
+    return True
+
+
+async def shutdown(timeout_s: float = 5.0) -> None:
+    """Disable tracing and wait up to `timeout_s` for buffered spans to be exported."""
+    provider, _State.provider, _State.tracer = _State.provider, None, NoOpTracer()
+    if provider is None:
+        return
+    loop, flushed = asyncio.get_running_loop(), asyncio.Event()
+
+    def flush() -> None:
+        provider.force_flush(int(timeout_s * 1_000))
+        provider.shutdown()
+        with suppress(RuntimeError):  # The loop may have closed after the timeout.
+            loop.call_soon_threadsafe(flushed.set)
+
+    # With asyncio.to_thread, closing the loop would wait for an unreachable collector.
+    threading.Thread(target=flush, name="trace flush", daemon=True).start()
+    with suppress(TimeoutError):
+        await asyncio.wait_for(flushed.wait(), timeout_s)
+
+
+@contextmanager
+def span(
+    name: str,
+    attributes: Attributes | None = None,
+    *,
+    parent: Context | None = None,
+    links: Sequence[Span] = (),
+    kind: SpanKind = SpanKind.INTERNAL,
+) -> Iterator[Span]:
+    """Run a block in a new current span. An exception or cancellation marks the span as failed and propagates.
+
+    In an async generator, use `begin` instead, because the generator may be closed from another context.
+    """
+    current = begin(name, attributes, parent=parent, links=links, kind=kind)
+    try:
+        with trace.use_span(current, end_on_exit=False, record_exception=False, set_status_on_exception=False):
+            yield current
+    except BaseException as error:
+        finish(current, error)
+        raise
+    else:
+        finish(current)
+
+
+def begin(
+    name: str,
+    attributes: Attributes | None = None,
+    *,
+    parent: Context | None = None,
+    links: Sequence[Span] = (),
+    kind: SpanKind = SpanKind.INTERNAL,
+    started_ns: int | None = None,
+) -> Span:
+    """Start a span without making it current. End it with `finish`. The default parent is the current span."""
+    return _State.tracer.start_span(
+        name, parent, kind, dict(attributes or {}), [Link(linked.get_span_context()) for linked in links], started_ns
+    )
+
+
+def finish(span: Span, error: BaseException | None = None, *, ended_ns: int | None = None) -> None:
+    """End a span. Any error marks it as failed, including cancellation, which OpenTelemetry would ignore."""
+    if isinstance(error, asyncio.CancelledError | GeneratorExit):
+        span.set_attribute("segue.cancelled", True)
+        span.set_status(Status(StatusCode.ERROR, "cancelled"))
+    elif error is not None:
+        span.record_exception(error)
+        span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
+    span.end(ended_ns)
+
+
+def record(
+    name: str, started_ns: int, ended_ns: int, attributes: Attributes | None = None, *, parent: Context | None = None
+) -> None:
+    """Add a completed span that was timed elsewhere, such as on the device thread. Times are Unix nanoseconds."""
+    begin(name, attributes, parent=parent, started_ns=started_ns).end(ended_ns)
+
+
+def record_error(error: BaseException, error_id: str) -> None:
+    """Attach an exception to the current span, with the error id that the client received."""
+    current = trace.get_current_span()
+    current.set_attribute("segue.error_id", error_id)
+    current.record_exception(error)
+
+
+def context_of(span: Span) -> Context:
+    """Return a context in which `span` is the parent of new spans."""
+    return trace.set_span_in_context(span, Context())
+
+
+def inject(context: Context | None = None) -> TraceHeaders:
+    """Serialize a context, by default the current one, for a message."""
+    carrier: dict[str, str] = {}
+    _PROPAGATOR.inject(carrier, context)
+    return TraceHeaders(carrier.get("traceparent", ""), carrier.get("tracestate", ""))
+
+
+def extract(traceparent: str, tracestate: str = "") -> Context:
+    """Parse a message's trace context. A missing or malformed one starts a new trace."""
+    if not traceparent:
+        return Context()
+    return _PROPAGATOR.extract({"traceparent": traceparent, "tracestate": tracestate}, Context())
+
+
+def client_interceptors() -> list[Any]:
+    """Return the channel interceptors that trace unary calls, or none if tracing is disabled."""
+    if _State.provider is None:
+        return []
+    from opentelemetry.instrumentation.grpc import aio_client_interceptors
+
+    unary = aio_client_interceptors(_State.provider)[0]  # type: ignore[no-untyped-call, unused-ignore]
+    return [unary]
+
+
+def server_interceptors() -> list[Any]:
+    """Return the server interceptors that trace unary calls, or none if tracing is disabled."""
+    if _State.provider is None:
+        return []
+    from opentelemetry.instrumentation.grpc import aio_server_interceptor
+
+    inner = aio_server_interceptor(_State.provider)  # type: ignore[no-untyped-call, unused-ignore]
+    return [_UnaryOnly(inner)]
+
+
+class _UnaryOnly(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, unused-ignore]
+    """Applies another interceptor to unary calls only, excluding health checks and reflection."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    async def intercept_service(
+        self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: grpc.HandlerCallDetails
+    ) -> Any:
+        handler = await continuation(handler_call_details)
+        method = str(handler_call_details.method)
+        if handler is None or handler.request_streaming or handler.response_streaming or method.startswith("/grpc."):
+            return handler
+
+        async def resolved_handler(_details: Any) -> Any:
+            return handler
+
+        return await self._inner.intercept_service(resolved_handler, handler_call_details)

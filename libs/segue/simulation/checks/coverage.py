@@ -1,0 +1,69 @@
+"""Counts the events, effects, transitions and guards that a run exercised, to show what fuzzing has not reached.
+
+Counters are named `category/name`, such as `decline/QUEUE_FULL` or `router transition/offered, delta`.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections import Counter
+
+from segue.controller.discovery import DiscoveryEffect, Rejection
+from segue.controller.fences import Fence, RouterFence, WorkerFence
+from segue.controller.protocol import DeclineReason
+from segue.controller.router import machine as router
+from segue.controller.router.effects import RouterEffect
+from segue.controller.router.events import RouterEvent
+from segue.controller.router.state import Phase
+from segue.controller.worker import machine as worker
+from segue.controller.worker.effects import WorkerEffect
+from segue.controller.worker.events import WorkerEvent
+
+
+class Coverage:
+    """The counters of one run. All machines write to these directly, so counts survive simulated crashes."""
+
+    def __init__(self) -> None:
+        self.router_transitions: Counter[tuple[Phase, router.Trigger, Phase]] = Counter()
+        self.worker_transitions: Counter[tuple[worker.Phase, worker.Trigger, worker.Phase]] = Counter()
+        self.declines: Counter[DeclineReason] = Counter()
+        self.rejections: Counter[Rejection] = Counter()
+        self.fence = Fence()
+        self._other: Counter[str] = Counter()
+
+    def add(self, category: str, name: str) -> None:
+        self._other[f"{category}/{name}"] += 1
+
+    def counts(self) -> dict[str, int]:
+        """Return all non-zero counters, sorted by name."""
+        counts = Counter(self._other)
+        for side, transitions in (("router", self.router_transitions), ("worker", self.worker_transitions)):
+            for (phase, trigger, _), count in transitions.items():
+                counts[f"{side} transition/{phase}, {trigger}"] += count
+        for reason, count in self.declines.items():
+            counts[f"decline/{reason.name}"] += count
+        for rejection, count in self.rejections.items():
+            counts[f"discovery rejection/{rejection.value}"] += count
+        for (_, fence), count in self.fence.counts.items():
+            side = "router" if isinstance(fence, RouterFence) else "worker"
+            counts[f"{side} fence/{fence.value}"] += count
+        return dict(sorted(counts.items()))
+
+
+def coverage_targets() -> list[str]:
+    """Return the names of all counters that a long fuzzing run must reach."""
+    names = [f"router transition/{phase}, {trigger}" for phase, trigger in router.TABLE]
+    names += [f"worker transition/{phase}, {trigger}" for phase, trigger in worker.TABLE]
+    names += [f"decline/{reason.name}" for reason in DeclineReason if reason is not DeclineReason.UNSPECIFIED]
+    names += [f"discovery rejection/{rejection.value}" for rejection in Rejection]
+    names += [f"router fence/{fence.value}" for fence in RouterFence]
+    names += [f"worker fence/{fence.value}" for fence in WorkerFence]
+    for category, union in (
+        ("router event", RouterEvent),
+        ("worker event", WorkerEvent),
+        ("router effect", RouterEffect),
+        ("worker effect", WorkerEffect),
+        ("discovery effect", DiscoveryEffect),
+    ):
+        names += [f"{category}/{kind.__name__}" for kind in typing.get_args(union)]
+    return sorted(names)

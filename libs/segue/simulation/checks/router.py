@@ -1,0 +1,325 @@
+"""Checks the router machine against an independent model that is built only from its events and effects.
+
+The model knows which requests are live and which attempt of each is active. It can therefore tell whether an event must
+take effect or be ignored, and whether a live request still has something pending that will move it forward.
+
+An *origin* is the number that identifies one submission, since request ids can repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from segue.controller.discovery import WorkerUnavailable
+from segue.controller.feedback import LoadReleased, OfferAccepted
+from segue.controller.protocol import AssignmentId, ErrorDelivery, Process, TokensDelivery
+from segue.controller.router import events
+from segue.controller.router.effects import (
+    CancelTimer,
+    Deliver,
+    PlanRequested,
+    RouterEffect,
+    SendCancel,
+    SendOffer,
+    SetTimer,
+    TimerId,
+    TimerKind,
+)
+from segue.controller.router.machine import RouterMachine
+from segue.controller.router.state import Phase
+from segue.controller.routing.plan import Hold
+from segue.simulation.checks.invariants import Invariant
+from segue.simulation.checks.tokens import check_delivery
+from segue.simulation.core.schedule import RequestSpec
+
+
+class _Expected(Enum):
+    """The reaction that an event must cause."""
+
+    ANYTHING = auto()
+    APPLY = auto()
+    IGNORE = auto()
+    CANCEL_ONLY = auto()  # A worker accepted an attempt that the router has abandoned.
+    REJECT_ONLY = auto()  # The id of a live request was submitted again.
+
+
+@dataclass(slots=True)
+class ActiveAttempt:
+    """An attempt that was offered and has not ended."""
+
+    assignment: AssignmentId
+    worker: str
+    epoch: int
+    accepted: bool = False
+
+
+@dataclass(slots=True)
+class TrackedRequest:
+    """The model's view of one submission that has not had its final delivery."""
+
+    spec: RequestSpec
+    origin: int
+    delivered: int  # Includes tokens that other routers delivered.
+    streaming: bool = False  # Whether this router has delivered tokens.
+    last_attempt: int = 0
+    plan_id: int = 0
+    planning: bool = False
+    hold: Hold | None = None  # The prefix hold that the latest plan asked for.
+    max_hold_ms: float | None = None
+
+
+class RouterChecker:
+    """Checks every event that one router process handles.
+
+    Attributes:
+        requests: The live requests by id.
+        active: Their active attempts by request id.
+    """
+
+    def __init__(self, machine: RouterMachine, specs: Mapping[str, RequestSpec]) -> None:
+        self.requests: dict[str, TrackedRequest] = {}
+        self.active: dict[str, ActiveAttempt] = {}
+        self._machine = machine
+        self._specs = specs
+        self._by_origin: dict[int, TrackedRequest] = {}
+        self._timers: set[TimerId] = set()
+        self._holds: dict[TimerId, Hold] = {}
+        self._had_dropped_route: set[Process] = set()
+
+    def phase_for(self, event: events.RouterEvent) -> Phase:
+        """Return the current phase of the request that `event` is about."""
+        return self._machine.phase(_request_id(event))
+
+    def check(self, event: events.RouterEvent, effects: list[RouterEffect], phase_before: Phase) -> None:
+        """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        expected = self._expected_reaction(event)
+        if not _reaction_matches(expected, event, effects):
+            raise Invariant.FENCING.violated(f"expected {expected.name} for {event}, got {effects}")
+        if expected is _Expected.IGNORE:
+            if self.phase_for(event) is not phase_before:
+                raise Invariant.FENCING.violated(f"stale {event} changed its request's phase")
+            return
+        if expected is _Expected.APPLY:
+            self._check_attempts_end(event, effects)
+        self._record_event(event)
+        affected = {_request_id(event)}
+        for effect in effects:
+            self._record_effect(effect)
+            if isinstance(effect, PlanRequested):
+                affected.add(effect.request_id)
+            elif isinstance(effect, SendOffer):
+                affected.add(effect.offer.assignment.request_id)
+        if isinstance(event, events.RequestCancelled | events.DeadlineReached) and event.request_id in self.requests:
+            raise Invariant.TERMINATION.violated(f"{event} did not end its request")
+        if isinstance(event, WorkerUnavailable) and self._is_awaited((event.worker, event.epoch)):
+            raise Invariant.TERMINATION.violated(f"a request still waits for a prefill on lost worker {event.worker}")
+        for request_id in sorted(affected):
+            if request_id in self.requests and (reason := self._stall_reason(request_id)):
+                raise Invariant.TERMINATION.violated(f"{request_id} is {self._machine.phase(request_id)} but {reason}")
+
+    def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
+        request_id = _request_id(event)
+        request, attempt = self.requests.get(request_id), self.active.get(request_id)
+        assignment = attempt.assignment if attempt else None
+        sender = (attempt.assignment, attempt.worker, attempt.epoch) if attempt else None
+        unanswered = attempt is not None and not attempt.accepted
+        match event:
+            case events.Submitted():
+                return _Expected.REJECT_ONLY if request else _Expected.APPLY
+            case events.Planned():
+                applies = request is not None and request.planning and request.plan_id == event.plan_id
+            case events.ReplyReceived(worker, reply):
+                if reply.accepted and reply.assignment != assignment:
+                    return _Expected.CANCEL_ONLY
+                applies = unanswered and sender == (reply.assignment, worker, reply.epoch)
+            case events.DeltaReceived(worker, delta):
+                applies = (
+                    request is not None
+                    and sender == (delta.assignment, worker, delta.epoch)
+                    and delta.index == request.delivered
+                    and 0 < len(delta.tokens) <= request.spec.max_new_tokens - request.delivered
+                    and len(delta.logprobs) in (0, len(delta.tokens))
+                )
+            case events.ResultReceived(worker, result):
+                applies = sender == (result.assignment, worker, result.epoch)
+            case events.RouteDropped():
+                applies = sender == (event.assignment, event.worker, event.epoch)
+            case events.OfferTimedOut():
+                applies = unanswered and event.assignment == assignment
+            case events.HoldExpired():
+                applies = TimerId(TimerKind.HOLD, request_id, event.plan_id) in self._timers
+            case events.RequestCancelled() | events.DeadlineReached():
+                applies = request is not None and event.origin in (None, request.origin)
+            case WorkerUnavailable():
+                process = (event.worker, event.epoch)
+                applies = bool(self._attempts_on(process))
+                if not applies and (process in self._had_dropped_route or self._is_awaited(process)):
+                    return _Expected.ANYTHING
+            case _:
+                return _Expected.ANYTHING
+        return _Expected.APPLY if applies else _Expected.IGNORE
+
+    def _check_attempts_end(self, event: events.RouterEvent, effects: list[RouterEffect]) -> None:
+        """Check that an event which ends attempts releases them, and cancels those that a worker may still run."""
+        attempt = self.active.get(_request_id(event))
+        ending = [attempt] if attempt else []
+        match event:
+            case WorkerUnavailable():
+                ending, needs_cancel = self._attempts_on((event.worker, event.epoch)), True
+            case events.OfferTimedOut() | events.RouteDropped() | events.RequestCancelled() | events.DeadlineReached():
+                needs_cancel = True
+            case events.ResultReceived():
+                needs_cancel = False
+            case events.ReplyReceived() if not event.reply.accepted:
+                needs_cancel = False
+            case _:
+                return
+        cancelled = [effect.cancel.assignment for effect in effects if isinstance(effect, SendCancel)]
+        for attempt in ending:
+            if LoadReleased(attempt.assignment) not in effects:
+                raise Invariant.FENCING.violated(f"{event} left {attempt.assignment} active")
+            if needs_cancel and attempt.assignment not in cancelled:
+                raise Invariant.FENCING.violated(f"{event} abandoned {attempt.assignment} without a cancel")
+
+    def _record_event(self, event: events.RouterEvent) -> None:
+        request_id = _request_id(event)
+        match event:
+            case events.Submitted():
+                request = TrackedRequest(self._specs[request_id], event.origin, event.submission.delivered)
+                self._by_origin[event.origin] = request
+                self.requests.setdefault(request_id, request)
+            case events.Planned():
+                self.requests[request_id].planning = False
+                self.requests[request_id].hold = event.plan.hold
+            case events.RouteDropped():
+                self._had_dropped_route.add((event.worker, event.epoch))
+            case events.OfferTimedOut():
+                self._remove_timer(TimerId(TimerKind.OFFER, request_id, event.assignment.attempt))
+            case events.HoldExpired():
+                self._remove_timer(TimerId(TimerKind.HOLD, request_id, event.plan_id))
+
+    def _record_effect(self, effect: RouterEffect) -> None:
+        match effect:
+            case Deliver():
+                self._record_delivery(effect)
+            case SetTimer():
+                self._timers.add(effect.timer)
+                if effect.timer.kind is TimerKind.HOLD:
+                    self._record_hold(effect)
+            case CancelTimer():
+                self._remove_timer(effect.timer)
+            case PlanRequested():
+                request = self.requests[effect.request_id]
+                request.plan_id, request.planning = effect.plan_id, True
+            case SendOffer():
+                assignment = effect.offer.assignment
+                request = self.requests[assignment.request_id]
+                if assignment.request_id in self.active:
+                    raise Invariant.FENCING.violated(f"{assignment} was offered while another attempt is active")
+                if assignment.attempt <= request.last_attempt:
+                    raise Invariant.FENCING.violated(f"{assignment} reuses an attempt number")
+                request.last_attempt = assignment.attempt
+                self.active[assignment.request_id] = ActiveAttempt(assignment, effect.worker, effect.offer.epoch)
+            case OfferAccepted() | LoadReleased():
+                attempt = self.active.get(effect.assignment.request_id)
+                if attempt is None or attempt.assignment != effect.assignment:
+                    raise Invariant.FENCING.violated(f"{effect} refers to an inactive attempt")
+                if isinstance(effect, OfferAccepted):
+                    attempt.accepted = True
+                else:
+                    del self.active[effect.assignment.request_id]
+
+    def _record_delivery(self, effect: Deliver) -> None:
+        delivery, usage = effect.delivery, effect.delivery.usage
+        request = self._by_origin.get(effect.origin)
+        if request is None or request.spec.name != delivery.request_id:
+            raise Invariant.TERMINATION.violated(f"{delivery} is for a submission that has ended or never existed")
+        check_delivery(request.spec, delivery, request.delivered)
+        if isinstance(delivery, TokensDelivery):
+            request.delivered += len(delivery.tokens)
+            request.streaming = True
+        else:
+            del self._by_origin[effect.origin]
+            if self.requests.get(delivery.request_id) is request:
+                del self.requests[delivery.request_id]
+        if request.streaming and usage.cached_tokens + usage.computed_tokens != request.spec.prompt_tokens:
+            raise Invariant.EXACT_TOKENS.violated(f"cached and computed tokens do not add up in {delivery}")
+
+    def _record_hold(self, effect: SetTimer) -> None:
+        request = self.requests[effect.timer.request_id]
+        hold, request.hold = request.hold, None
+        if hold is None:
+            raise Invariant.FENCING.violated(f"{effect.timer} was set although the plan has no hold")
+        if request.max_hold_ms is None:
+            request.max_hold_ms = hold.max_wait_ms
+        if effect.after_ms > request.max_hold_ms:
+            raise Invariant.TERMINATION.violated(f"{effect} exceeds the {request.max_hold_ms} ms that prefill takes")
+        self._holds[effect.timer] = hold
+
+    def _stall_reason(self, request_id: str) -> str:
+        """Return why a live request might never make progress, or an empty string."""
+        request, attempt = self.requests[request_id], self.active.get(request_id)
+        phase = self._machine.phase(request_id)
+        if TimerId(TimerKind.DEADLINE, request_id, request.origin) not in self._timers:
+            return "has no deadline timer"
+        if phase is Phase.DONE:
+            return "had no final delivery"
+        if (phase is Phase.PLANNING) != request.planning:
+            return f"has {'a' if request.planning else 'no'} pending plan"
+        if (phase in (Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)) != (attempt is not None):
+            return f"has {'an' if attempt else 'no'} active attempt"
+        if phase is Phase.OFFERED and TimerId(TimerKind.OFFER, request_id, request.last_attempt) not in self._timers:
+            return "has no offer timer"
+        # A prefix hold ends by its timer. An offer slot opens when another request is answered or planned.
+        if phase is Phase.HELD and not (
+            any(timer.request_id == request_id for timer in self._holds)
+            or any(not other.accepted for other in self.active.values())
+            or any(other.planning for other in self.requests.values())
+        ):
+            return "no timer, offer or plan can release it"
+        return ""
+
+    def _remove_timer(self, timer: TimerId) -> None:
+        self._timers.discard(timer)
+        self._holds.pop(timer, None)
+
+    def _attempts_on(self, process: Process) -> list[ActiveAttempt]:
+        return [attempt for attempt in self.active.values() if (attempt.worker, attempt.epoch) == process]
+
+    def _is_awaited(self, process: Process) -> bool:
+        return any(process in hold.leaders for hold in self._holds.values())
+
+
+def _reaction_matches(expected: _Expected, event: events.RouterEvent, effects: list[RouterEffect]) -> bool:
+    match expected, event, effects:
+        case (_Expected.IGNORE, _, []) | (_Expected.ANYTHING, _, _) | (_Expected.CANCEL_ONLY, _, [SendCancel()]):
+            return True
+        case _Expected.REJECT_ONLY, events.Submitted(origin=submitter), [Deliver(recipient, ErrorDelivery())]:
+            return submitter == recipient
+        case _Expected.APPLY, events.Planned(), _:
+            return True  # Queueing a request has no effects.
+        case _Expected.APPLY, events.DeltaReceived(), _:
+            return any(isinstance(effect, Deliver) for effect in effects)
+        case _Expected.APPLY, events.ReplyReceived(reply=reply), _ if reply.accepted:
+            return OfferAccepted(reply.assignment) in effects
+    return expected is _Expected.APPLY and bool(effects)
+
+
+def _request_id(event: events.RouterEvent) -> str:
+    """Return the id of the request that `event` is about, or an empty string for a cluster-wide event."""
+    match event:
+        case events.DeltaReceived():
+            return event.delta.assignment.request_id
+        case events.ReplyReceived():
+            return event.reply.assignment.request_id
+        case events.ResultReceived():
+            return event.result.assignment.request_id
+        case events.Planned() | events.HoldExpired() | events.RequestCancelled() | events.DeadlineReached():
+            return event.request_id
+        case events.Submitted():
+            return event.submission.request.request_id
+        case events.OfferTimedOut() | events.RouteDropped():
+            return event.assignment.request_id
+    return ""

@@ -1,0 +1,152 @@
+"""Checks the worker machine against an independent model that is built only from its events and effects.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
+been cancelled must not send or start anything.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.controller.protocol import AssignmentId, DeclineReason, ResultStatus
+from segue.controller.worker import events
+from segue.controller.worker.effects import (
+    EmitDelta,
+    EmitResult,
+    Release,
+    Reply,
+    Reserve,
+    StartRestore,
+    StartRun,
+    Stop,
+    WorkerEffect,
+)
+from segue.simulation.checks.invariants import Invariant, ViolationError
+from segue.simulation.core import workload
+from segue.simulation.core.schedule import WorkerSpec
+
+_QUEUE_MARGIN_RATIO = 0.5
+
+
+@dataclass(slots=True)
+class _TrackedAssignment:
+    tunnel: int
+    accepted: bool = False
+    running: bool = False
+    closed: bool = False  # Ended or cancelled, but not yet released.
+
+
+class WorkerChecker:
+    """Checks every event that one worker handles. `assignments` has those that hold or are reserving pages."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self.assignments: dict[AssignmentId, _TrackedAssignment] = {}
+        self._spec = spec
+        self._epoch = 0
+        self._draining = False
+
+    def check(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
+        """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        cancelled = [key for key, state in self.assignments.items() if self._cancels(event, key, state)]
+        match event:
+            case events.OfferReceived():
+                self._check_admission(event, [effect for effect in effects if isinstance(effect, Reserve | Reply)])
+                effects = [effect for effect in effects if not isinstance(effect, Reserve | Reply)]
+            case events.CancelReceived() | events.DrainExpired() if effects and not cancelled:
+                raise self._violation(f"{event} applies to no assignment but caused {effects}")
+            case events.DrainRequested():
+                self._draining = True
+            case events.Restarted():
+                self._epoch, self._draining = event.epoch, False
+                self.assignments.clear()
+        for effect in effects:
+            self._record_effect(effect)
+        if isinstance(event, events.ReservationRefused):
+            refused = self.assignments.pop(event.assignment)
+            if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
+                raise self._violation(f"{event} did not decline the offer")
+        for key in cancelled:
+            state = self.assignments[key]
+            # At this point, `closed` means that a result was sent. Only a lost tunnel must prevent that.
+            if state.closed == isinstance(event, events.TunnelLost):
+                raise self._violation(f"{event} sent {'a' if state.closed else 'no'} result for {key}")
+            if state.running and Stop(key) not in effects:
+                raise self._violation(f"{event} did not stop {key}")
+            state.closed = True
+
+    def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
+        """Return whether `event` must cancel the given assignment."""
+        if state.closed:
+            return False
+        match event:
+            case events.OfferReceived(offer):
+                same_request = offer.assignment.request_id == key.request_id
+                return offer.epoch == self._epoch and same_request and offer.assignment.attempt > key.attempt
+            case events.CancelReceived(cancel):
+                return cancel.epoch == self._epoch and cancel.assignment == key
+            case events.TunnelLost():
+                return event.tunnel == state.tunnel
+            case events.DrainExpired():
+                return self._draining
+        return False
+
+    def _check_admission(self, event: events.OfferReceived, answers: list[Reserve | Reply]) -> None:
+        """Check that an offer is admitted if no decline reason applies, and otherwise declined for one that does."""
+        offer, spec = event.offer, self._spec
+        margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
+        is_new = len(offer.request.tokens) == offer.request.output_start
+        conditions = {
+            DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
+            DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
+            DeclineReason.CONTEXT_EXCEEDED: len(offer.request.tokens) + offer.request.max_new_tokens > spec.context,
+            DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
+            DeclineReason.DUPLICATE: offer.assignment in self.assignments,
+            DeclineReason.DRAINING: self._draining,
+            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests,
+            DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
+        }
+        reasons = [reason for reason, applies in conditions.items() if applies]
+        match answers:
+            case [Reserve(reserved)] if reserved == offer and not reasons:
+                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel)
+                return
+            case [Reply(reply=reply)] if reply.assignment == offer.assignment and not reply.accepted:
+                # An attempt that has already ended is a duplicate too, but this model does not remember those.
+                if reply.reason in (*reasons, DeclineReason.DUPLICATE):
+                    return
+        raise self._violation(f"{event} has decline reasons {reasons} but was answered with {answers}")
+
+    def _record_effect(self, effect: WorkerEffect) -> None:
+        match effect:
+            case Reply(reply=reply):
+                state = self._open_assignment(reply.assignment, effect)
+                if state.accepted:
+                    raise self._violation(f"{reply.assignment} was answered twice")
+                state.accepted = reply.accepted
+            case StartRestore():
+                self._open_assignment(effect.offer.assignment, effect).running = True
+            case StartRun():
+                self._open_assignment(effect.assignment, effect).running = True
+            case EmitDelta(delta=delta):
+                if not self._open_assignment(delta.assignment, effect).accepted:
+                    raise self._violation(f"{delta.assignment} sent tokens before it was accepted")
+            case EmitResult(result=result):
+                state = self._open_assignment(result.assignment, effect)
+                if not state.accepted and result.status is not ResultStatus.CANCELLED:
+                    raise self._violation(f"{result.assignment} sent a result before it was accepted")
+                state.closed = True
+            case Release():
+                released = self.assignments.pop(effect.assignment, None)
+                if released is None or not released.closed:
+                    raise self._violation(f"{effect.assignment} was released twice or before it ended")
+
+    def _open_assignment(self, key: AssignmentId, effect: WorkerEffect) -> _TrackedAssignment:
+        state = self.assignments.get(key)
+        if state is None or state.closed:
+            raise self._violation(f"{effect} refers to an assignment that is unknown or has ended")
+        return state
+
+    def _violation(self, detail: str) -> ViolationError:
+        return Invariant.FENCING.violated(f"{self._spec.name}: {detail}")

@@ -1,0 +1,68 @@
+"""The state that all simulated nodes of one run share: time, network, storage and measurements."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from segue.simulation.checks.coverage import Coverage
+from segue.simulation.checks.invariants import Invariant
+from segue.simulation.core.event_log import LogEntry
+from segue.simulation.core.event_queue import EventQueue
+from segue.simulation.core.network import Network
+from segue.simulation.core.schedule import Schedule
+from segue.simulation.core.storage import Storage
+
+# A router gives up after two worker losses, and a loss before the offer's reply counts as half.
+_MAX_CRASHES_PER_SUBMISSION = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """The time that a request occupied a batch slot: in prefill until `decode_start_ms`, and then in decode."""
+
+    request_id: str
+    start_ms: float
+    decode_start_ms: float
+    end_ms: float
+
+
+class Environment:
+    """Everything in a run that outlives the crash of a process."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.settings = schedule.settings
+        self.requests = {spec.name: spec for spec in schedule.requests}
+        self.queue = EventQueue()
+        self.network = Network(self.queue, schedule.settings)
+        self.storage = Storage()
+        self.epochs: dict[str, int] = {}  # By worker. Stands in for the catalog's endpoint map.
+        self.slowdowns: dict[tuple[str, str], tuple[float, int]] = {}  # (worker, operation) -> (end time, factor)
+
+        self.log: list[LogEntry] = []
+        self.coverage = Coverage()
+        self.spans: defaultdict[str, list[Span]] = defaultdict(list)  # By worker.
+        self.prefills: Counter[tuple[str, str]] = Counter()  # Computations of a shared prefix, by (worker, prefix).
+        self.restored_tokens: Counter[str] = Counter()  # By tier name.
+        self.accepted_at_ms: dict[str, float] = {}  # The latest acceptance, by request id.
+        self.submissions: Counter[str] = Counter()  # By request id.
+        self.worker_crashes: Counter[str] = Counter()  # By the id of the request that caused them.
+
+    def new_epoch(self, worker: str) -> int:
+        """Register a new process of `worker` and return its epoch."""
+        self.epochs[worker] = max(self.epochs.values(), default=0) + 1
+        return self.epochs[worker]
+
+    def record(self, role: str, node: str, event: object, effects: Sequence[object]) -> None:
+        """Log and count an event that a machine handled. `role` is "router" or "worker"."""
+        self.log.append((self.queue.now, node, event, effects))
+        self.coverage.add(f"{role} event", type(event).__name__)
+        for effect in effects:
+            self.coverage.add(f"{role} effect", type(effect).__name__)
+
+    def record_worker_crash(self, request_id: str) -> None:
+        """Count a crash that a request caused. Raises `ViolationError` if it has caused too many."""
+        self.worker_crashes[request_id] += 1
+        if self.worker_crashes[request_id] > _MAX_CRASHES_PER_SUBMISSION * self.submissions[request_id]:
+            raise Invariant.CRASH_LIMIT.violated(f"{request_id} crashed {self.worker_crashes[request_id]} workers")

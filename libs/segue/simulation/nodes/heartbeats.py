@@ -1,0 +1,62 @@
+"""Builds a simulated worker's heartbeats: a snapshot of its cached prefixes first, and only the changes afterwards."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from segue.controller.protocol import DecodeCost, Gone, Heartbeat, Load, PrefillCost, Resident, Tier, TierCost
+from segue.simulation.core.schedule import WorkerSpec
+from segue.simulation.core.workload import BYTES_PER_TOKEN, FINGERPRINT
+
+TIER_LATENCY_MS = 1.0
+
+Prefixes = dict[tuple[str, Tier], tuple[int, float]]
+"""(prefix hash, tier) -> (prefix length, ms until an in-flight prefix is computed)."""
+
+
+@dataclass(slots=True)
+class HeartbeatStream:
+    """The heartbeats from one worker process to one router process."""
+
+    spec: WorkerSpec
+    sequence: int = 0
+    term: int = 0  # Of the router's latest election.
+    tunnel_id: int = 0  # The elected tunnel, or 0 before the first election.
+    reported: Prefixes | None = None  # None makes the next heartbeat a snapshot.
+
+    def next_heartbeat(self, epoch: int, draining: bool, load: Load, prefixes: Prefixes) -> Heartbeat:
+        """Build the next heartbeat, and remember `prefixes` as reported."""
+        spec, snapshot, previous = self.spec, self.reported is None, self.reported or {}
+        self.sequence += 1
+        self.reported = prefixes
+        return Heartbeat(
+            worker=spec.name,
+            epoch=epoch,
+            sequence=self.sequence,
+            node=spec.name,
+            draining=draining,
+            load=load,
+            lanes=spec.lanes,
+            page_tokens=spec.page_tokens,
+            max_context=spec.advertised_context or spec.context,
+            models=(FINGERPRINT,),
+            prefill=(PrefillCost(1 << 20, spec.prefill_ms),),
+            decode=(DecodeCost(64, spec.decode_ms),),
+            tiers=_tier_costs(spec),
+            resident=tuple(
+                Resident(prefix_hash, end, tier, FINGERPRINT, arrival_ms)
+                for (prefix_hash, tier), (end, arrival_ms) in prefixes.items()
+                if (prefix_hash, tier) not in previous or tier is Tier.INFLIGHT
+            ),
+            gone=tuple(Gone(*key) for key in previous if key not in prefixes),
+            snapshot=snapshot,
+            bytes_per_token=BYTES_PER_TOKEN,
+        )
+
+
+@lru_cache(maxsize=64)
+def _tier_costs(spec: WorkerSpec) -> tuple[TierCost, ...]:
+    ms_per_token = {Tier.RAM: spec.ram_ms, Tier.SSD: spec.ssd_ms, Tier.PEER: spec.peer_ms, Tier.OBJECT: spec.object_ms}
+    reads = [TierCost(tier, TIER_LATENCY_MS, BYTES_PER_TOKEN / max(1e-6, ms)) for tier, ms in ms_per_token.items()]
+    return (TierCost(Tier.GPU, 0.0, BYTES_PER_TOKEN * 1_000.0), *reads)

@@ -1,0 +1,252 @@
+"""A simulated router. It interprets the production router machine, discovery registry and routing state.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+
+from segue.controller import discovery
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.inbox import Inbox
+from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    DeclineReason,
+    Delivery,
+    Delta,
+    ElectTunnel,
+    Heartbeat,
+    OfferReply,
+    Result,
+    ResultStatus,
+    SnapshotRequest,
+    TunnelValue,
+)
+from segue.controller.router import events
+from segue.controller.router.effects import (
+    CancelTimer,
+    CloseRoute,
+    Deliver,
+    PlanRequested,
+    RouterEffect,
+    SendCancel,
+    SendOffer,
+    SetTimer,
+    TimerId,
+    TimerKind,
+)
+from segue.controller.router.machine import RouterMachine
+from segue.controller.routing.bursts import updated_prefixes
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.knobs import RoutingKnobs
+from segue.simulation.checks.heartbeats import HeartbeatChecker
+from segue.simulation.checks.invariants import Invariant
+from segue.simulation.checks.router import RouterChecker
+from segue.simulation.core import workload
+from segue.simulation.core.network import Tunnel
+from segue.simulation.nodes.planner import Planner
+from segue.simulation.nodes.process import SimulatedProcess
+
+
+class RouterNode(SimulatedProcess):
+    """Turns messages and timers into machine events, checks the effects and applies them. A restart loses all state."""
+
+    def start(self) -> None:
+        super().start()
+        settings, coverage = self.env.settings, self.env.coverage
+        knobs = RouterKnobs(
+            offer_timeout_ms=settings.offer_timeout_ms,
+            max_inflight_offers=settings.max_inflight_offers,
+            max_attempts=settings.max_attempts,
+            max_queue_size=settings.max_queue_size,
+            max_queue_size_per_tenant=settings.max_queue_size_per_tenant,
+            prompt_quarantine_ms=settings.prompt_quarantine_ms,
+        )
+        self.machine = RouterMachine(knobs, fence=coverage.fence)
+        self.machine.reached = coverage.router_transitions
+        self.registry = discovery.Registry(DiscoveryKnobs(settings.heartbeat_ms, settings.expiry_ms))
+        self.registry.rejected = coverage.rejections
+        self.fleet = Fleet(
+            RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
+        )
+        self.planner = Planner(self.env, self.fleet)
+        self.checker = RouterChecker(self.machine, self.env.requests)
+        self._heartbeat_checker = HeartbeatChecker()
+        self._inbox = Inbox(self._handle)
+        self._timers: dict[TimerId, SetTimer] = {}
+        self._submitters: dict[int, Callable[[Delivery], None]] = {}  # By origin.
+        self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
+        self._cancel_tunnels: dict[AssignmentId, int] = {}  # Outlives the route, until the worker's result arrives.
+
+        # Used by fault injection.
+        self.last_plan: events.Planned | None = None
+        self.cancelled_timers: deque[TimerId] = deque(maxlen=8)
+        self.understate_next_usage = False
+
+        self._tick()
+        for worker in self.env.network.workers:
+            self.env.network.connect(self, worker)
+
+    def check_idle(self) -> None:
+        counts = {
+            "requests": len(self.machine),
+            "queued": self.machine.waiting,
+            "held": self.machine.held,
+            "attempts": len(self.checker.active),
+            "timers": len(self._timers),
+            "routes": len(self._routes),
+            "assumed loads": sum(len(view.assumed_loads) for view in self.fleet.views().values()),
+        }
+        if any(counts.values()):
+            raise Invariant.TERMINATION.violated(f"idle router {self.name} still has {counts}")
+
+    # --- Messages ---
+
+    def submit(self, event: events.Submitted, on_delivery: Callable[[Delivery], None]) -> None:
+        """Accept a submission from ingress. `on_delivery` is called as each delivery arrives there."""
+        self._submitters[event.origin] = on_delivery
+        self.feed(event)
+
+    def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
+        worker, now = tunnel.worker.name, self.env.queue.now
+        match message:
+            case Delta():
+                self.feed(events.DeltaReceived(worker, message))
+            case OfferReply():
+                self.fleet.observe_reply(worker, message, now)
+                if message.reason is DeclineReason.PREFIX_GONE and message.assignment in self._routes:
+                    _, candidate = self._routes[message.assignment]
+                    self.fleet.invalidate_prefix(message.assignment.request_id, candidate)
+                self.feed(events.ReplyReceived(worker, message))
+            case Result():
+                self._cancel_tunnels.pop(message.assignment, None)
+                if self.understate_next_usage and self._is_fully_delivered(message):
+                    self.understate_next_usage = False
+                    message = replace(message, usage=replace(message.usage, generated_tokens=0))
+                self.feed(events.ResultReceived(worker, message))
+            case Heartbeat():
+                effects = self.registry.heartbeat_received(tunnel.id, message, now)
+                self._heartbeat_checker.check(worker, message, effects)
+                self.apply_discovery(effects)
+            case _:
+                self.env.coverage.add("wire", "unexpected-type")
+
+    def _is_fully_delivered(self, result: Result) -> bool:
+        # Understating usage while tokens are still missing would truncate the output, which no router could detect.
+        request = self.checker.requests.get(result.assignment.request_id)
+        completed = result.status is ResultStatus.COMPLETED
+        return completed and request is not None and request.delivered == workload.output_length(request.spec)
+
+    # --- Discovery ---
+
+    def tunnel_opened(self, tunnel: Tunnel) -> None:
+        self.tunnels[tunnel.id] = tunnel
+        worker = tunnel.worker.name
+        epoch = self.env.epochs[worker]
+        self._heartbeat_checker.tunnel_opened(worker, epoch)
+        self.apply_discovery(self.registry.tunnel_opened(tunnel.id, worker, self.env.queue.now, epoch))
+
+    def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
+        if self.tunnels.pop(tunnel.id, None) is not None:
+            self.apply_discovery(self.registry.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
+
+    def _tick(self) -> None:
+        self.apply_discovery(self.registry.tick(self.env.queue.now))
+        self.call_later(self.env.settings.expiry_ms / 10, self._tick)
+
+    def apply_discovery(self, effects: list[discovery.DiscoveryEffect]) -> None:
+        """Apply the effects of the discovery registry."""
+        for effect in effects:
+            self.env.coverage.add("discovery effect", type(effect).__name__)
+            match effect:
+                case discovery.Elect():
+                    self.send(effect.tunnel, ElectTunnel(effect.term))
+                case discovery.AskSnapshot():
+                    self.send(effect.tunnel, SnapshotRequest())
+                case discovery.HeartbeatAccepted(heartbeat):
+                    self.fleet.observe(effect, self.env.queue.now)
+                    if heartbeat.snapshot:
+                        self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
+                    if prefixes := updated_prefixes(heartbeat, self.machine.awaited_prefixes):
+                        self.feed(events.PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
+                    if self.machine.waiting and not heartbeat.draining:
+                        self.feed(events.CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+                case discovery.WorkerRemoved():
+                    self.fleet.forget(effect)
+                case discovery.RoutesEnded():
+                    for assignment, (tunnel_id, candidate) in tuple(self._routes.items()):
+                        if tunnel_id == effect.tunnel:
+                            self.feed(events.RouteDropped(assignment, candidate.worker, candidate.epoch, "tunnel lost"))
+                case discovery.WorkerUnavailable():
+                    self.feed(effect)
+
+    # --- State machine ---
+
+    def feed(self, event: events.RouterEvent) -> None:
+        """Pass an event to the machine and apply its effects."""
+        self._inbox.feed(event)
+
+    def fire_timer(self, timer: TimerId) -> None:
+        """Feed the event of a timer, whether or not the timer is still set."""
+        match timer.kind:
+            case TimerKind.OFFER:
+                self.feed(events.OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
+            case TimerKind.HOLD:
+                self.feed(events.HoldExpired(timer.request_id, timer.number))
+            case TimerKind.DEADLINE:
+                self.feed(events.DeadlineReached(timer.request_id, timer.number))
+
+    def _handle(self, event: events.RouterEvent) -> None:
+        phase_before = self.checker.phase_for(event)
+        effects = self.machine.handle(event, self.env.queue.now)
+        self.env.record("router", self.name, event, effects)
+        self.checker.check(event, effects, phase_before)
+        for effect in effects:
+            self._apply(effect)
+
+    def _apply(self, effect: RouterEffect) -> None:
+        match effect:
+            case Deliver():
+                self.env.network.link(self.name, "ingress").send(self._submitters[effect.origin], effect.delivery)
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
+                if isinstance(effect, OfferAccepted):
+                    self.env.accepted_at_ms[effect.assignment.request_id] = self.env.queue.now
+                self.fleet.account(effect, self.env.queue.now)
+            case SetTimer():
+                self._timers[effect.timer] = effect
+                self.call_later(effect.after_ms, self._on_timer_due, effect)
+            case CancelTimer():
+                if self._timers.pop(effect.timer, None) is not None:
+                    self.cancelled_timers.append(effect.timer)
+            case PlanRequested():
+                self.call_later(self.planner.latency_ms(effect), self._deliver_plan, effect)
+            case SendOffer():
+                self._send_offer(effect)
+            case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:
+                self.send(self._cancel_tunnels[cancel.assignment], cancel)
+            case CloseRoute():
+                self._routes.pop(effect.assignment, None)
+
+    def _send_offer(self, effect: SendOffer) -> None:
+        offer = effect.offer
+        tunnel_id = self.registry.tunnel_to(effect.worker, offer.epoch)
+        if tunnel_id is None:
+            self.feed(events.RouteDropped(offer.assignment, effect.worker, offer.epoch, "no tunnel to this process"))
+            return
+        self._routes[offer.assignment] = (tunnel_id, offer.candidate)
+        self._cancel_tunnels[offer.assignment] = tunnel_id
+        self.send(tunnel_id, offer)
+
+    def _deliver_plan(self, effect: PlanRequested) -> None:
+        self.last_plan = events.Planned(effect.request_id, effect.plan_id, self.planner.plan(effect))
+        self.feed(self.last_plan)
+
+    def _on_timer_due(self, effect: SetTimer) -> None:
+        if self._timers.get(effect.timer) is effect:
+            del self._timers[effect.timer]
+            self.fire_timer(effect.timer)

@@ -1,0 +1,158 @@
+"""Runs Segue's real routing code in trace replay, by translating simulated state into heartbeats and catalog entries.
+
+Each trace block becomes one chunk, with the block id as its hash. As in production, heartbeats carry the contents of
+device pages and RAM, and catalog entries carry those of SSDs and the object store. Both arrive late.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+
+from segue.continuation import chain as chains
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.discovery import HeartbeatAccepted
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    DecodeCost,
+    GenerationRequest,
+    Gone,
+    Heartbeat,
+    Load,
+    PrefillCost,
+    Resident,
+    Tier,
+    TierCost,
+    Timings,
+)
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.knobs import RoutingKnobs
+from segue.controller.routing.match import Variant
+from segue.controller.routing.planner import plan_request
+from segue.simulation.traces.cache import ClusterStorage
+from segue.simulation.traces.costs import Costs, TierSet, Transfer
+from segue.simulation.traces.policies.base import Policy, WorkerReport
+from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
+from segue.simulation.traces.worker import Job
+
+_ROOT_HASH = "f" * 64
+_GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype="float32")
+_BYTES_PER_TOKEN = 8  # One float32 key and one value.
+_MODEL = Model("1" * 64, (_GROUP,), BLOCK_TOKENS)
+_RECEIPT = Receipt(_GROUP.name, bucket="", key="", etag="", size=0, content_id="")
+_ANY_LENGTH = 1 << 30
+
+
+class SeguePolicy(Policy):
+    """Sends each request to the best candidate of `plan_request`."""
+
+    def __init__(self, workers: int, seed: int, costs: Costs, tiers: TierSet, storage: ClusterStorage) -> None:
+        self._fleet = Fleet(RoutingKnobs(settle_ms=costs.report_delay_ms))
+        self._seed = seed
+        self._costs = costs
+        self._storage = storage
+        self._worker_ids = [f"w{worker:04}" for worker in range(workers)]
+        self._running: dict[int, tuple[AssignmentId, Candidate]] = {}
+        self._ssd_replicas: defaultdict[int, dict[int, Replica]] = defaultdict(dict)  # block -> worker -> replica
+        self._transfers = {
+            Tier.GPU: Transfer(costs.restore_ms_per_token, 0.0),
+            Tier.RAM: costs.ram,
+            Tier.SSD: costs.ssd,
+        }
+        if tiers.has_peers:
+            self._transfers[Tier.PEER] = costs.ssd + costs.peer  # Most peer reads hit the peer's larger tier.
+        if tiers.has_object_store:
+            self._transfers[Tier.OBJECT] = costs.object_store
+        for worker in range(workers):
+            self.on_report(WorkerReport(worker), 0.0)
+
+    def choose(self, index: int, request: TraceRequest, now_ms: float) -> int:
+        assignment = AssignmentId(f"{self._seed}-{index}", 1)
+        # Routing needs only the number of tokens, because the hashes come from the trace.
+        tokens = (0,) * request.input_tokens
+        generation = GenerationRequest(assignment.request_id, "m", tokens, len(tokens), max(1, request.output_tokens))
+        chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)))
+        variant = Variant(_MODEL, chain, tuple(self._catalog_entries(request, chain, now_ms)))
+        best = plan_request(generation, [variant], self._fleet, now_ms).ranked[0].candidate
+        self._fleet.account(LoadAssumed(assignment, best), now_ms)
+        self._fleet.account(OfferAccepted(assignment), now_ms + 2 * self._costs.network_ms)
+        self._running[index] = (assignment, best)
+        return self._worker_ids.index(best.worker)
+
+    def on_report(self, report: WorkerReport, now_ms: float) -> None:
+        replica = Replica(self._worker_ids[report.worker], _GROUP.name, ReplicaState.READY, "")
+        for block in report.ssd.added:
+            self._ssd_replicas[block][report.worker] = replica
+        for block in report.ssd.evicted:
+            self._ssd_replicas[block].pop(report.worker, None)
+        self._fleet.observe(HeartbeatAccepted(self._heartbeat(report), reset=False, apply_resident=True), now_ms)
+
+    def on_finished(self, worker: int, job: Job, now_ms: float) -> None:
+        assignment, candidate = self._running.pop(job.index)
+        copy_ms = job.restored_tokens * self._costs.restore_ms_per_token
+        timings = Timings(
+            queue_ms=max(0.0, job.started_ms - (job.loaded_ms if job.restored_tokens else job.arrived_ms)),
+            restore_ms=job.load_ms + copy_ms if job.restored_tokens else 0.0,
+            prefill_ms=job.prefilled_ms - job.started_ms - copy_ms,
+            first_token_ms=job.first_token_ms - job.prefilled_ms,
+            ttft_ms=job.first_token_ms - job.arrived_ms,
+        )
+        self._fleet.account(AttemptMeasured(assignment, candidate, timings), now_ms)
+        self._fleet.account(LoadReleased(assignment), now_ms)
+
+    def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[ChunkEntry]:
+        for block, chunk in zip(request.blocks, chain.chunks, strict=False):
+            replicas = tuple(self._ssd_replicas[block].values())
+            uploaded = self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms <= now_ms
+            if not replicas and not uploaded:
+                return
+            receipts = (_RECEIPT,) if uploaded else ()
+            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
+
+    def _heartbeat(self, report: WorkerReport) -> Heartbeat:
+        costs, errors, model = self._costs, report.errors, _MODEL.fingerprint
+        # The index uses a prefix's length only to recognize partial chunks, so any whole number of chunks will do.
+        resident = [
+            Resident(_hash(block), BLOCK_TOKENS, Tier.INFLIGHT, model, max(0.0, ready_in_ms - costs.report_delay_ms))
+            for block, ready_in_ms in report.inflight
+        ]
+        # A block can be computed and evicted between two reports.
+        gone = [Gone(_hash(block), Tier.INFLIGHT) for block in report.device.evicted]
+        for tier, changes in ((Tier.GPU, report.device), (Tier.RAM, report.ram)):
+            resident += [Resident(_hash(block), BLOCK_TOKENS, tier, model) for block in changes.added]
+            gone += [Gone(_hash(block), tier) for block in changes.evicted]
+        return Heartbeat(
+            worker=self._worker_ids[report.worker],
+            epoch=1,
+            sequence=1,
+            node=self._worker_ids[report.worker],
+            load=Load(report.queue_ms * errors.queue, report.active),
+            lanes=costs.lanes,
+            models=(model,),
+            prefill=(PrefillCost(_ANY_LENGTH, costs.prefill_ms_per_token * errors.prefill),),
+            decode=(DecodeCost(costs.lanes, costs.decode_step_ms * errors.decode),),
+            tiers=tuple(
+                TierCost(tier, cost.latency_ms * errors.restore, _BYTES_PER_TOKEN / cost.per_token_ms / errors.restore)
+                for tier, cost in self._transfers.items()
+            ),
+            resident=tuple(resident),
+            gone=tuple(gone),
+            bytes_per_token=_BYTES_PER_TOKEN,
+            max_num_batched_tokens=costs.max_num_batched_tokens,
+        )
+
+
+def _chunks(request: TraceRequest) -> Iterator[chains.Node]:
+    parent = _ROOT_HASH
+    for position, block in enumerate(request.blocks):
+        chunk = chains.Node(_hash(block), parent, position * BLOCK_TOKENS, request.prefix_tokens(position + 1))
+        if chunk.end > chunk.start:
+            yield chunk
+        parent = chunk.hash
+
+
+def _hash(block: int) -> str:
+    return f"{block:064x}"

@@ -1,0 +1,140 @@
+"""Encode and validate tunnel frames (`segue.v1.Frame`).
+
+A frame holds a batch of items, each a payload for the route with a given `conn_id`. The checksum covers only the items.
+Damage to the sequence number is caught by the reader's sequence check, and damage to the kind by the shape that each
+kind requires. `decode` validates the whole frame first, so no part of a corrupt frame is delivered.
+"""
+
+import struct
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from segue.contracts.v1 import tunnel_pb2
+
+from .errors import Closed, CloseReason, CorruptFrameError, FrameKind, ProtocolError
+
+# (conn_id, payload)
+Item = tuple[int, bytes]
+
+# The conn_id that addresses the tunnel itself instead of a route.
+CONTROL = 0
+# Upper bounds on protobuf's encoding overhead per item and per frame, in bytes.
+ITEM_OVERHEAD = 32
+FRAME_OVERHEAD = 32
+NONCE_BYTES = 8
+MAX_DETAIL = 1024
+
+_HEAD = struct.Struct("<QI")
+_U64 = struct.Struct("<Q")
+_KINDS: dict[int, FrameKind] = {int(kind): kind for kind in FrameKind}
+# Enum member lookup is slow enough to matter once per frame.
+_DATA = FrameKind.DATA
+_REASONS: frozenset[int] = frozenset(CloseReason)
+
+
+class Frame(NamedTuple):
+    """A decoded frame with a valid checksum and shape."""
+
+    kind: FrameKind
+    seq: int
+    items: list[Item]
+
+
+def checksum(items: Sequence[Item]) -> int:
+    """Return the CRC-32 over each item's conn_id (u64 LE), payload length (u32 LE) and payload."""
+    pieces: list[bytes] = []
+    for conn_id, payload in items:
+        pieces.append(_HEAD.pack(conn_id, len(payload)))
+        pieces.append(payload)
+    # Items are mostly small, so one call on a joined copy is faster than two calls per item.
+    return zlib.crc32(b"".join(pieces))
+
+
+def encode(kind: FrameKind, seq: int, items: Sequence[Item]) -> bytes:
+    """Serialize a frame. The caller is responsible for the size limits."""
+    frame = tunnel_pb2.Frame(kind=kind, seq=seq, crc32=checksum(items))  # type: ignore[arg-type]
+    # Build the items in place, because protobuf copies items that are passed to the constructor.
+    add = frame.items.add
+    for conn_id, payload in items:
+        item = add()
+        item.conn_id = conn_id
+        item.payload = payload
+    return frame.SerializeToString()
+
+
+def decode(data: bytes, max_frame_bytes: int, max_items: int) -> Frame:
+    """Parse and validate a frame.
+
+    Raises:
+        CorruptFrameError: If it cannot be parsed, or its kind, checksum or shape is invalid.
+        ProtocolError: If it exceeds `max_frame_bytes` or `max_items`.
+    """
+    if len(data) > max_frame_bytes:
+        raise ProtocolError(f"frame of {len(data)} bytes exceeds the limit of {max_frame_bytes}")
+    try:
+        message = tunnel_pb2.Frame.FromString(data)
+    except DecodeError as error:
+        raise CorruptFrameError("undecodable", f"{len(data)} bytes are not a valid frame: {error}") from None
+    kind = _KINDS.get(message.kind)
+    if kind is None:
+        raise CorruptFrameError("kind", f"unknown frame kind {message.kind}")
+    items = [(item.conn_id, item.payload) for item in message.items]
+    if len(items) > max_items:
+        raise ProtocolError(f"frame of {len(items)} items exceeds the limit of {max_items}")
+    actual = checksum(items)
+    if actual != message.crc32:
+        raise CorruptFrameError("checksum", f"expected {message.crc32:08x}, computed {actual:08x}")
+    if kind is not _DATA:
+        _check_shape(kind, items)
+    elif not items:
+        raise CorruptFrameError("shape", "data frame without items")
+    return Frame(kind, message.seq, items)
+
+
+def _check_shape(kind: FrameKind, items: list[Item]) -> None:
+    if kind is FrameKind.CLOSE:
+        if not items:
+            raise CorruptFrameError("shape", "close frame without items")
+        for _, payload in items:
+            decode_close(payload)
+    elif len(items) != 1 or items[0][0] != CONTROL or len(items[0][1]) != NONCE_BYTES:
+        raise CorruptFrameError("shape", f"{kind.name.lower()} frame needs one control item of {NONCE_BYTES} bytes")
+
+
+def encode_close(reason: CloseReason, detail: str = "") -> bytes:
+    """Serialize the payload of a close item, truncating `detail` to MAX_DETAIL characters."""
+    return tunnel_pb2.Close(reason=int(reason), detail=detail[:MAX_DETAIL]).SerializeToString()  # type: ignore[arg-type]
+
+
+def decode_close(payload: bytes) -> Closed:
+    """Parse the payload of a close item. Raises CorruptFrameError unless it has a known reason.
+
+    Every data payload in Segue is a oneof of messages, which has no reason when it is parsed as `Close`. A data frame
+    with a damaged kind therefore cannot be mistaken for a close.
+    """
+    try:
+        message = tunnel_pb2.Close.FromString(payload)
+    except DecodeError as error:
+        raise CorruptFrameError("shape", f"undecodable close: {error}") from None
+    if message.reason not in _REASONS:
+        raise CorruptFrameError("shape", f"close with unknown reason {message.reason}")
+    return Closed(CloseReason(message.reason), message.detail, by_peer=True)
+
+
+def encode_u64(value: int) -> bytes:
+    """Serialize the payload of an acknowledgement or ping."""
+    return _U64.pack(value)
+
+
+def decode_u64(payload: bytes) -> int:
+    """Parse the 8-byte payload of an acknowledgement or ping."""
+    (value,) = _U64.unpack(payload)
+    return int(value)
+
+
+def payload_limit(max_frame_bytes: int) -> int:
+    """Return the size of the largest payload that fits in one frame."""
+    return max_frame_bytes - FRAME_OVERHEAD - ITEM_OVERHEAD

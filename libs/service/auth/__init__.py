@@ -1,5 +1,0 @@
-"""Enforce mutual TLS and the policy in `libs.service.access`.
-
-`tls_files` loads, checks and reloads a certificate, and `reloading_channel` moves a client's new calls to a renewed
-one. `interceptor` authorizes each call at the server.
-"""

@@ -1,0 +1,220 @@
+"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method.
+
+A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash. A
+*demand* asks a worker to copy a chunk to its SSD.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.s3.async_client import AsyncS3Client
+from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
+from segue_catalog.errors import CatalogUnavailableError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.facts.decisions import DecisionLog
+from segue_catalog.facts.demands import Demands, DemandWatcher
+from segue_catalog.facts.endpoints import EndpointWatcher
+from segue_catalog.facts.listing import list_chunks
+from segue_catalog.facts.lookup import PrefixLookup
+from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.publish import Publisher
+from segue_catalog.facts.replicas import set_replicas
+from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
+from segue_catalog.facts.schema import Keys
+from segue_catalog.facts.workers import WorkerRegistry
+from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.rebuild import Rebuild
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.responses import ResponseStore
+
+# ruff: noqa: N802 - gRPC determines the method names
+
+
+@dataclass(frozen=True, kw_only=True)
+class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
+    """Forwards each call to the component that implements it."""
+
+    etcd: EtcdClient
+    keys: Keys
+    store: AsyncS3Client
+    metrics: CatalogMetrics
+    workers: WorkerRegistry
+    endpoint_watcher: EndpointWatcher
+    models: ModelRegistry
+    lookup: PrefixLookup
+    publisher: Publisher
+    demands: Demands
+    demand_watcher: DemandWatcher
+    pins: Pins
+    usage: UsageRecorder
+    retentions: Retentions
+    collector: Collector
+    decisions: DecisionLog
+    responses: ResponseStore
+
+    # Workers and models
+
+    async def Register(self, request: pb.RegisterRequest, context: Any) -> pb.RegisterResponse:
+        with rpc_scope(self.metrics, "Register"):
+            return await self.workers.register(request)
+
+    async def KeepAlive(self, request: pb.KeepAliveRequest, context: Any) -> pb.KeepAliveResponse:
+        with rpc_scope(self.metrics, "KeepAlive"):
+            return await self.workers.keep_alive(request)
+
+    async def Deregister(self, request: pb.DeregisterRequest, context: Any) -> pb.DeregisterResponse:
+        with rpc_scope(self.metrics, "Deregister"):
+            return await self.workers.deregister(request)
+
+    async def WatchEndpoints(self, request: pb.WatchEndpointsRequest, context: Any) -> AsyncIterator[pb.EndpointMap]:
+        with rpc_scope(self.metrics, "WatchEndpoints"), self.metrics.endpoint_watchers.track_inprogress():
+            async with aclosing(self.endpoint_watcher.subscribe()) as maps:
+                async for endpoint_map in maps:
+                    yield endpoint_map
+            raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
+
+    async def ResolveName(self, request: pb.ResolveNameRequest, context: Any) -> pb.ResolveNameResponse:
+        with rpc_scope(self.metrics, "ResolveName"):
+            return await self.models.resolve_name(request.name)
+
+    async def SetName(self, request: pb.SetNameRequest, context: Any) -> pb.SetNameResponse:
+        with rpc_scope(self.metrics, "SetName"):
+            return await self.models.set_name(request)
+
+    async def ListModels(self, request: pb.ListModelsRequest, context: Any) -> pb.ListModelsResponse:
+        with rpc_scope(self.metrics, "ListModels"):
+            return await self.models.list_models()
+
+    # Chunks
+
+    async def Lookup(self, request: pb.LookupRequest, context: Any) -> pb.LookupResponse:
+        with rpc_scope(self.metrics, "Lookup"):
+            response = await self.lookup.longest_prefix(request)
+            if request.verify_objects:
+                await self.publisher.omit_lost_receipts(response)
+            return response
+
+    async def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
+        with rpc_scope(self.metrics, "Publish"):
+            return await self.publisher.publish(request)
+
+    async def ListChunks(self, request: pb.ListChunksRequest, context: Any) -> pb.ListChunksResponse:
+        with rpc_scope(self.metrics, "ListChunks"):
+            return await list_chunks(self.etcd, self.keys, request)
+
+    # Copies on SSD volumes
+
+    async def SetReplica(self, request: pb.SetReplicaRequest, context: Any) -> pb.SetReplicaResponse:
+        with rpc_scope(self.metrics, "SetReplica"):
+            response = await set_replicas(self.etcd, self.keys, request.updates)
+            self.metrics.unknown_replicas.inc(len(response.unknown))
+            return response
+
+    async def SetDemands(self, request: pb.SetDemandsRequest, context: Any) -> pb.SetDemandsResponse:
+        with rpc_scope(self.metrics, "SetDemands"):
+            return await self.demands.set(request)
+
+    async def RemoveDemands(self, request: pb.RemoveDemandsRequest, context: Any) -> pb.RemoveDemandsResponse:
+        with rpc_scope(self.metrics, "RemoveDemands"):
+            return await self.demands.remove(request)
+
+    async def ListDemands(self, request: pb.ListDemandsRequest, context: Any) -> pb.ListDemandsResponse:
+        with rpc_scope(self.metrics, "ListDemands"):
+            return await self.demands.list_page(request)
+
+    async def WatchDemands(self, request: pb.WatchDemandsRequest, context: Any) -> AsyncIterator[pb.DemandMap]:
+        with rpc_scope(self.metrics, "WatchDemands"):
+            async with aclosing(self.demand_watcher.subscribe(request.volume_id)) as maps:
+                async for demand_map in maps:
+                    yield demand_map
+            raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
+
+    async def ConfirmRemovals(self, request: pb.ConfirmRemovalsRequest, context: Any) -> pb.ConfirmRemovalsResponse:
+        with rpc_scope(self.metrics, "ConfirmRemovals"):
+            return await self.demands.confirm_removals(request)
+
+    # Retention and maintenance
+
+    async def Pin(self, request: pb.PinRequest, context: Any) -> pb.PinResponse:
+        with rpc_scope(self.metrics, "Pin"):
+            return await self.pins.pin(request)
+
+    async def Unpin(self, request: pb.UnpinRequest, context: Any) -> pb.UnpinResponse:
+        with rpc_scope(self.metrics, "Unpin"):
+            return await self.pins.unpin(request)
+
+    async def ListPins(self, request: pb.ListPinsRequest, context: Any) -> pb.ListPinsResponse:
+        with rpc_scope(self.metrics, "ListPins"):
+            return await self.pins.list_page(request)
+
+    async def RecordUse(self, request: pb.RecordUseRequest, context: Any) -> pb.RecordUseResponse:
+        with rpc_scope(self.metrics, "RecordUse"):
+            return await self.usage.record(request)
+
+    async def SetRetention(self, request: pb.SetRetentionRequest, context: Any) -> pb.SetRetentionResponse:
+        with rpc_scope(self.metrics, "SetRetention"):
+            return await self.retentions.set(request)
+
+    async def ListRetentions(self, request: pb.ListRetentionsRequest, context: Any) -> pb.ListRetentionsResponse:
+        with rpc_scope(self.metrics, "ListRetentions"):
+            return await self.retentions.list_all()
+
+    async def CollectGarbage(
+        self, request: pb.CollectGarbageRequest, context: Any
+    ) -> AsyncIterator[pb.CollectGarbageResponse]:
+        with rpc_scope(self.metrics, "CollectGarbage"):
+            async with aclosing(self.collector.collect(request)) as messages:
+                async for message in messages:
+                    yield message
+
+    async def Purge(self, request: pb.PurgeRequest, context: Any) -> AsyncIterator[pb.PurgeResponse]:
+        with rpc_scope(self.metrics, "Purge"):
+            async with aclosing(self.collector.purge(request)) as messages:
+                async for message in messages:
+                    yield message
+
+    async def Repair(self, request: pb.RepairRequest, context: Any) -> AsyncIterator[pb.RepairResponse]:
+        with rpc_scope(self.metrics, "Repair"):
+            async with aclosing(self.collector.repair(request)) as messages:
+                async for message in messages:
+                    yield message
+
+    async def Rebuild(self, request: pb.RebuildRequest, context: Any) -> AsyncIterator[pb.RebuildResponse]:
+        with rpc_scope(self.metrics, "Rebuild"):
+            async with aclosing(Rebuild(self.etcd, self.keys, self.store, self.publisher, request).run()) as messages:
+                async for message in messages:
+                    yield message
+
+    # Routing decisions
+
+    async def AppendDecisions(self, request: pb.AppendDecisionsRequest, context: Any) -> pb.AppendDecisionsResponse:
+        with rpc_scope(self.metrics, "AppendDecisions"):
+            return await self.decisions.append(request.records)
+
+    async def ListDecisions(self, request: pb.ListDecisionsRequest, context: Any) -> pb.ListDecisionsResponse:
+        with rpc_scope(self.metrics, "ListDecisions"):
+            return await self.decisions.list_page(request)
+
+    async def GetDecision(self, request: pb.GetDecisionRequest, context: Any) -> pb.GetDecisionResponse:
+        with rpc_scope(self.metrics, "GetDecision"):
+            return await self.decisions.get(request.request_id)
+
+    # Stored responses
+
+    async def PutResponse(self, request: pb.PutResponseRequest, context: Any) -> pb.PutResponseResponse:
+        with rpc_scope(self.metrics, "PutResponse"):
+            return await self.responses.put(request)
+
+    async def GetResponse(self, request: pb.GetResponseRequest, context: Any) -> pb.GetResponseResponse:
+        with rpc_scope(self.metrics, "GetResponse"):
+            return await self.responses.get(request)
+
+    async def DeleteResponse(self, request: pb.DeleteResponseRequest, context: Any) -> pb.DeleteResponseResponse:
+        with rpc_scope(self.metrics, "DeleteResponse"):
+            return await self.responses.delete(request)

@@ -1,0 +1,259 @@
+"""An etcd v3 client for transactions, scans and leases.
+
+Every call has a deadline and raises an `EtcdError` on failure. The client does not retry. A write whose response was
+lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception is
+a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc
+from aetcd import rpc
+
+from segue_catalog.etcd.errors import EtcdUnavailableError, from_rpc_error, token_is_stale
+from segue_catalog.etcd.transaction import (
+    MAX_OPERATIONS,
+    Comparison,
+    Get,
+    GetRange,
+    KeyValue,
+    Operation,
+    Read,
+    TxnResult,
+    build_request,
+    parse_response,
+    prefix_end,
+)
+from segue_catalog.parallel import batched, gather
+
+# Parsing a page of chunk records (about 0.7 kB each) blocks the event loop for a few milliseconds.
+SCAN_PAGE_SIZE = 250
+
+# grpc's type stubs omit the value that `read()` returns at the end of a stream.
+END_OF_STREAM: Any = grpc.aio.EOF  # type: ignore[attr-defined]
+
+_CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
+    # gRPC's default reconnect backoff grows to 120 s, which would prolong every outage.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Despite its name, this option is the timeout of one connection attempt.
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Pings detect a dead connection under an idle watch. etcd allows one every 5 s, and only during a call.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),  # Current gRPC releases ignore the option above and would wait for 60 s.
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_receive_message_length", 64 << 20),
+    # Each client gets its own connection, so that clients in one process fail independently.
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+
+@dataclass(frozen=True)
+class Tls:
+    """PEM-encoded TLS material. `certificate` and `key` are needed only if etcd requires client certificates."""
+
+    ca: bytes
+    certificate: bytes | None = None
+    key: bytes | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True)
+class Login:
+    """Credentials for etcd's password authentication."""
+
+    user: str
+    password: str = field(repr=False)
+
+
+@dataclass(frozen=True)
+class ReadResult:
+    """The result of `EtcdClient.read`.
+
+    Attributes:
+        reads: The keys returned by each read, in request order.
+        revision: The oldest revision among the transactions used.
+    """
+
+    reads: tuple[tuple[KeyValue, ...], ...]
+    revision: int
+
+    def by_key(self) -> dict[bytes, KeyValue]:
+        """Index everything that was found by its key."""
+        return {kv.key: kv for kvs in self.reads for kv in kvs}
+
+
+class EtcdClient:
+    """A connection to one etcd cluster. Create it inside the event loop and call `close` when done.
+
+    Args:
+        endpoint: `host:port`, or a gRPC name such as `dns:///etcd.default.svc:2379` to fail over between members.
+        timeout_s: Deadline of each request.
+        tls: Enables TLS.
+        login: Enables password authentication.
+        observe: Called after each request with the operation, its duration in seconds and whether etcd responded.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        *,
+        timeout_s: float = 2.0,
+        tls: Tls | None = None,
+        login: Login | None = None,
+        observe: Callable[[str, float, bool], None] | None = None,
+    ) -> None:
+        self.endpoint = endpoint
+        self.timeout_s = timeout_s
+        self._login = login
+        self._token: str | None = None
+        self._token_lock = asyncio.Lock()
+        self._observe = observe
+        if tls is None:
+            self._channel = grpc.aio.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
+        else:
+            credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
+            self._channel = grpc.aio.secure_channel(endpoint, credentials, options=_CHANNEL_OPTIONS)
+        self._kv = rpc.KVStub(self._channel)
+        self._lease = rpc.LeaseStub(self._channel)
+        self._auth = rpc.AuthStub(self._channel)
+        self._watch = rpc.WatchStub(self._channel)
+
+    async def close(self) -> None:
+        await self._channel.close(grace=None)
+
+    async def transact(
+        self,
+        *,
+        compare: Sequence[Comparison] = (),
+        success: Sequence[Operation] = (),
+        failure: Sequence[Operation] = (),
+    ) -> TxnResult:
+        """Atomically run `success` if every comparison holds, and `failure` otherwise.
+
+        Raises:
+            ValueError: If a list is longer than `MAX_OPERATIONS`.
+        """
+        request = build_request(compare, success, failure)
+        return parse_response(await self._call("transaction", self._kv.Txn, request))
+
+    async def revision(self) -> int:
+        """Return etcd's current revision."""
+        return (await self.transact()).revision
+
+    async def get(self, key: bytes) -> KeyValue | None:
+        """Read one key, or return `None` if it does not exist."""
+        return (await self.read([Get(key)])).by_key().get(key)
+
+    async def read(self, reads: Sequence[Read]) -> ReadResult:
+        """Run any number of reads in one round trip.
+
+        More than `MAX_OPERATIONS` reads are split into parallel transactions, which may see different revisions.
+        """
+        if len(reads) <= MAX_OPERATIONS:
+            results = [await self.transact(success=reads)]
+        else:
+            results = await gather(self.transact(success=batch) for batch in batched(reads, MAX_OPERATIONS))
+        found = tuple(kvs for result in results for kvs in result.reads)
+        return ReadResult(found, min(result.revision for result in results))
+
+    async def scan(
+        self, prefix: bytes, *, at_revision: int = 0, page_size: int = SCAN_PAGE_SIZE
+    ) -> AsyncGenerator[tuple[KeyValue, ...]]:
+        """Yield all keys under `prefix` in ascending order, in non-empty pages.
+
+        With `at_revision` the pages form one consistent snapshot. Without it, each is read at the latest revision.
+
+        Raises:
+            EtcdCompactedError: If `at_revision` is compacted before the scan ends.
+        """
+        start, end = prefix, prefix_end(prefix)
+        while True:
+            (page,) = (await self.read([GetRange(start, end, page_size, at_revision=at_revision)])).reads
+            if page:
+                yield page
+            if len(page) < page_size:
+                return
+            start = page[-1].key + b"\0"
+
+    async def grant_lease(self, ttl_s: int) -> tuple[int, int]:
+        """Create a lease and return its id and its lifetime in seconds, which etcd may raise to its minimum."""
+        response = await self._call("grant lease", self._lease.LeaseGrant, rpc.LeaseGrantRequest(TTL=ttl_s))
+        return int(response.ID), int(response.TTL)
+
+    async def extend_lease(self, lease: int) -> int:
+        """Renew a lease and return its lifetime in seconds, or 0 if it has already expired."""
+        response = await self._call("extend lease", self._keep_alive_once, rpc.LeaseKeepAliveRequest(ID=lease))
+        return max(0, int(response.TTL))
+
+    async def revoke_lease(self, lease: int) -> None:
+        """Delete a lease and its keys.
+
+        Raises:
+            EtcdLeaseError: If the lease does not exist.
+        """
+        await self._call("revoke lease", self._lease.LeaseRevoke, rpc.LeaseRevokeRequest(ID=lease))
+
+    async def open_watch(self) -> Any:
+        """Open a raw Watch stream for `watch_prefix`. etcd cancels it if the member loses its leader."""
+        metadata = (*await self._auth_metadata(), ("hasleader", "true"))
+        return self._watch.Watch(metadata=metadata)
+
+    def forget_token(self) -> None:
+        """Make the next request log in again."""
+        self._token = None
+
+    async def _keep_alive_once(self, request: Any, *, timeout: float, metadata: Any) -> Any:
+        """Use etcd's streaming LeaseKeepAlive method like a unary call."""
+        call = self._lease.LeaseKeepAlive(timeout=timeout, metadata=metadata)
+        try:
+            await call.write(request)
+            response = await call.read()
+        except asyncio.InvalidStateError:  # The stream ended before the write.
+            response = END_OF_STREAM
+        finally:
+            call.cancel()
+        if response is END_OF_STREAM:
+            raise EtcdUnavailableError(self.endpoint, f"lease stream ended: {await call.code()} {await call.details()}")
+        return response
+
+    async def _call(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
+        started = time.monotonic()
+        answered = True
+        try:
+            try:
+                return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
+            except grpc.aio.AioRpcError as error:
+                if self._login is None or not token_is_stale(error):
+                    raise
+            self.forget_token()
+            return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
+        except grpc.aio.AioRpcError as error:
+            failure = from_rpc_error(error, self.endpoint)
+            answered = not isinstance(failure, EtcdUnavailableError)
+            raise failure from None
+        except EtcdUnavailableError:
+            answered = False
+            raise
+        finally:
+            if self._observe is not None:
+                self._observe(operation, time.monotonic() - started, answered)
+
+    async def _auth_metadata(self) -> tuple[tuple[str, str], ...]:
+        if self._login is None:
+            return ()
+        async with self._token_lock:
+            if self._token is None:
+                request = rpc.AuthenticateRequest(name=self._login.user, password=self._login.password)
+                try:
+                    response = await self._auth.Authenticate(request, timeout=self.timeout_s)
+                except grpc.aio.AioRpcError as error:
+                    raise from_rpc_error(error, self.endpoint) from None
+                self._token = str(response.token)
+            return (("token", self._token),)

@@ -1,0 +1,125 @@
+"""Keep the map of registered workers in memory and stream it to routers and workers.
+
+One etcd watch serves all subscribers. They have no queues: a subscriber receives the latest map whenever it is ready,
+so a slow one skips intermediate maps. While etcd is unavailable, the last known map is served.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+
+from blake3 import blake3
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from segue_catalog.etcd.transaction import KeyValue
+from segue_catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, watch_prefix
+from segue_catalog.facts.schema import Keys, encode_proto, last_part
+from segue_catalog.metrics import CatalogMetrics
+
+
+class EndpointWatcher:
+    """Mirrors the worker endpoints in etcd for as long as `run` is running."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        self._metrics = metrics
+        self._endpoints: dict[bytes, pb.Endpoint] = {}
+        self._map: pb.EndpointMap | None = None
+        self._volumes: frozenset[str] = frozenset()
+        self._changed = asyncio.Condition()
+        self._closed = False
+        self._disconnected_at: float | None = time.monotonic()
+        self._last_error: EtcdError | None = None
+        metrics.watch_lag.set_function(self._lag_s)
+
+    def claimed_volumes(self) -> frozenset[str]:
+        """Return the ids of the SSD volumes of all registered workers."""
+        return self._volumes
+
+    async def run(self) -> None:
+        """Apply changes from etcd until cancelled."""
+        try:
+            async with aclosing(watch_prefix(self._etcd, self._keys.workers)) as events:
+                async for event in events:
+                    self._metrics.watch_events.labels(type(event).__name__.lower()).inc()
+                    match event:
+                        case Snapshot(kvs, revision):
+                            self._endpoints.clear()
+                            await self._apply([(kv.key, kv) for kv in kvs], revision)
+                        case Changes(changes, revision):
+                            await self._apply(changes, revision)
+                        case Lost(error):
+                            self._last_error = error
+                            if self._disconnected_at is None:
+                                self._disconnected_at = time.monotonic()
+                        case Resumed():
+                            self._disconnected_at = self._last_error = None
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        """End all subscriptions."""
+        self._closed = True
+        async with self._changed:
+            self._changed.notify_all()
+
+    async def current(self) -> pb.EndpointMap:
+        """Return the latest map.
+
+        Raises:
+            EtcdError: If the first map does not arrive within the etcd client's timeout.
+        """
+        try:
+            async with asyncio.timeout(self._etcd.timeout_s), self._changed:
+                await self._changed.wait_for(lambda: self._map is not None or self._closed)
+        except TimeoutError:
+            raise self._last_error or EtcdUnavailableError(self._etcd.endpoint, "endpoint map not read yet") from None
+        if self._map is None:
+            raise EtcdUnavailableError(self._etcd.endpoint, "shutting down")
+        return self._map
+
+    async def subscribe(self) -> AsyncGenerator[pb.EndpointMap]:
+        """Yield the current map and then the latest after each change, until `close` is called."""
+        latest: pb.EndpointMap | None = await self.current()
+        while latest is not None:
+            yield latest
+            latest = await self._wait_for_change(latest)
+
+    async def _wait_for_change(self, previous: pb.EndpointMap) -> pb.EndpointMap | None:
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._closed or self._map is not previous)
+        return None if self._closed else self._map
+
+    async def _apply(self, changes: Iterable[tuple[bytes, KeyValue | None]], revision: int) -> None:
+        for key, kv in changes:
+            if kv is None:
+                self._endpoints.pop(key, None)
+            elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
+                self._endpoints[key] = pb.Endpoint.FromString(kv.value)
+        endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
+        digest = map_hash(endpoints)
+        if self._map is not None and self._map.hash == digest:
+            return
+        self._map = pb.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
+        self._volumes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
+        async with self._changed:
+            self._changed.notify_all()
+
+    def _lag_s(self) -> float:
+        return 0.0 if self._disconnected_at is None else time.monotonic() - self._disconnected_at
+
+
+def map_hash(endpoints: list[pb.Endpoint]) -> str:
+    """Return the hex BLAKE3 hash of the serialized endpoints, each prefixed with its length."""
+    hasher = blake3()
+    for endpoint in endpoints:
+        encoded = encode_proto(endpoint)
+        hasher.update(len(encoded).to_bytes(4, "little"))
+        hasher.update(encoded)
+    return hasher.hexdigest()

@@ -1,0 +1,132 @@
+"""Model variants, identified by fingerprint, and the served names that map to them.
+
+A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
+replaces it. Of a model's fields, only `max_context` and the chat template may change after its first registration.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+
+from cachetools import LRUCache
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put
+from segue_catalog.facts.schema import Keys, encode_json, encode_proto
+from segue_catalog.facts.validation import check_hex, check_served_name
+
+MAX_MODELS_PER_NAME = 64  # SetName checks all of them in one transaction.
+_IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "weights", "variant", "vocab_size")
+_CACHED_MODELS = 1_024
+
+
+def check_model(model: pb.Model) -> None:
+    """Raise `InvalidRequestError` if the model cannot be registered."""
+    check_hex("fingerprint", model.fingerprint)
+    if model.chunk_tokens != CHUNK_TOKENS:
+        raise InvalidRequestError("chunk_tokens", model.chunk_tokens, f"expected {CHUNK_TOKENS}")
+    names = [group.name for group in model.groups]
+    if len(set(names)) != len(names) or not all(names):
+        raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
+
+
+def model_value(model: pb.Model, stored: KeyValue | None) -> bytes:
+    """Return the etcd value that registers `model` in place of the stored one.
+
+    Raises:
+        ModelMismatchError: If an immutable field differs from the stored model.
+    """
+    if stored is not None:
+        registered = pb.Model.FromString(stored.value)
+        for field in _IMMUTABLE_FIELDS:
+            if getattr(registered, field) != getattr(model, field):
+                raise ModelMismatchError(model.fingerprint, field)
+    return encode_proto(model)
+
+
+def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) -> bytes:
+    """Return the etcd value of a served name after appending the fingerprints that it does not list yet."""
+    listed = json.loads(stored.value) if stored else []
+    merged = list(dict.fromkeys([*listed, *fingerprints]))
+    if len(merged) > MAX_MODELS_PER_NAME:
+        raise InvalidRequestError(
+            "name", name, f"expected at most {MAX_MODELS_PER_NAME} models per name; remove some with SetName"
+        )
+    return encode_json(merged)
+
+
+class ModelRegistry:
+    """Reads registered models and manages served names."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        # Layer groups are immutable, so this cache needs no invalidation.
+        self._groups: LRUCache[str, Mapping[str, pb.LayerGroup]] = LRUCache(_CACHED_MODELS)
+
+    async def layer_groups(self, fingerprint: str) -> Mapping[str, pb.LayerGroup]:
+        """Return a model's layer groups by name.
+
+        Raises:
+            UnknownModelError: If the model is not registered.
+        """
+        if fingerprint not in self._groups:
+            stored = await self._etcd.get(self._keys.model(fingerprint))
+            if stored is None:
+                raise UnknownModelError([fingerprint])
+            self._groups[fingerprint] = {group.name: group for group in pb.Model.FromString(stored.value).groups}
+        return self._groups[fingerprint]
+
+    async def resolve_name(self, name: str) -> pb.ResolveNameResponse:
+        """Return the models behind a served name.
+
+        Raises:
+            UnknownNameError: If the name does not exist.
+        """
+        check_served_name(name)
+        stored = await self._etcd.get(self._keys.name(name))
+        if stored is None:
+            raise UnknownNameError(name)
+        result = await self._etcd.read([Get(self._keys.model(fingerprint)) for fingerprint in json.loads(stored.value)])
+        models = [pb.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
+        return pb.ResolveNameResponse(models=models, revision=result.revision)
+
+    async def set_name(self, request: pb.SetNameRequest) -> pb.SetNameResponse:
+        """Replace the models behind a served name, or delete the name if the list is empty.
+
+        Raises:
+            UnknownModelError: If a model is not registered.
+        """
+        check_served_name(request.name)
+        fingerprints = list(request.fingerprints)
+        if len(fingerprints) > MAX_MODELS_PER_NAME or len(set(fingerprints)) != len(fingerprints):
+            raise InvalidRequestError(
+                "fingerprints", fingerprints, f"expected at most {MAX_MODELS_PER_NAME}, without duplicates"
+            )
+        for fingerprint in fingerprints:
+            check_hex("fingerprint", fingerprint)
+        model_keys = [self._keys.model(fingerprint) for fingerprint in fingerprints]
+        name_key = self._keys.name(request.name)
+        result = await self._etcd.transact(
+            compare=[Exists(key) for key in model_keys],
+            success=[Put(name_key, encode_json(fingerprints)) if fingerprints else Delete(name_key)],
+            failure=[Get(key) for key in model_keys],
+        )
+        if not result.succeeded:
+            unknown = [fingerprint for fingerprint, kvs in zip(fingerprints, result.reads, strict=True) if not kvs]
+            raise UnknownModelError(unknown)
+        return pb.SetNameResponse(revision=result.revision)
+
+    async def list_models(self) -> pb.ListModelsResponse:
+        """Return all served names and models from one snapshot."""
+        result = await self._etcd.read([GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
+        names, models = result.reads
+        response = pb.ListModelsResponse(revision=result.revision)
+        for kv in names:
+            response.names.add(name=kv.key.removeprefix(self._keys.names).decode(), fingerprints=json.loads(kv.value))
+        response.models.extend(pb.Model.FromString(kv.value) for kv in models)
+        return response

@@ -1,0 +1,176 @@
+"""Register workers and keep their endpoints alive under etcd leases.
+
+An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
+`max(stored epoch + 1, Unix time in ms)`. The first term keeps epochs increasing if the clock goes back, and the second
+if etcd is restored from a backup.
+
+An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.service.errors import ServiceError
+from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
+from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.facts.models import check_model, model_value, name_value
+from segue_catalog.facts.schema import Keys, day_of, encode_json, encode_proto
+from segue_catalog.facts.validation import check_at_most, check_served_name, check_volume_id, check_worker_id
+
+MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
+_ADDRESS_FAMILIES = ("", "ipv4", "ipv6")
+
+
+class WorkerRegistry:
+    """Implements Register, KeepAlive and Deregister. `now_ms` returns the Unix time in milliseconds."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys, *, lease_ttl_s: int, now_ms: Callable[[], int]) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        self._lease_ttl_s = lease_ttl_s
+        self._now_ms = now_ms
+
+    async def register(self, request: pb.RegisterRequest) -> pb.RegisterResponse:
+        """Write a worker's epoch, endpoint, models and served names in one transaction.
+
+        Raises:
+            DuplicateWorkerError: If the request carries an epoch and a newer process has registered since.
+            ModelMismatchError: If a fingerprint is already registered for a different model.
+        """
+        _check_registration(request)
+        lease, ttl_s = await self._etcd.grant_lease(self._lease_ttl_s)
+        try:
+            return await retry_on_conflict(
+                f"registration of {request.endpoint.worker}", partial(self._try_register, request, lease, ttl_s)
+            )
+        except ServiceError:
+            with suppress(EtcdError):  # The unused lease would also expire on its own.
+                await self._etcd.revoke_lease(lease)
+            raise
+
+    async def _try_register(self, request: pb.RegisterRequest, lease: int, ttl_s: int) -> pb.RegisterResponse | None:
+        keys, worker = self._keys, request.endpoint.worker
+        fingerprints = [model.fingerprint for model in request.models]
+        fingerprints_by_name: dict[str, list[str]] = {}
+        for name, fingerprint in zip(request.names, fingerprints, strict=True):
+            fingerprints_by_name.setdefault(name, []).append(fingerprint)
+        epoch_key = keys.epoch(worker)
+        read_keys = [epoch_key, *map(keys.model, fingerprints), *map(keys.name, fingerprints_by_name)]
+        stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
+
+        stored_epoch = int(stored[epoch_key].value) if epoch_key in stored else 0
+        # A stored epoch below the caller's is accepted: it means that etcd was restored from a backup.
+        if request.epoch and stored_epoch > request.epoch:
+            raise DuplicateWorkerError(worker, request.epoch, stored_epoch)
+        epoch = request.epoch or max(stored_epoch + 1, self._now_ms())
+
+        values = {epoch_key: encode_json(epoch)}
+        for model in request.models:
+            key = keys.model(model.fingerprint)
+            values[key] = model_value(model, stored.get(key))
+        for name, added in fingerprints_by_name.items():
+            key = keys.name(name)
+            values[key] = name_value(name, added, stored.get(key))
+        # Rewriting unchanged values would make workers of the same model conflict with each other.
+        writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
+
+        endpoint = pb.Endpoint()
+        endpoint.CopyFrom(request.endpoint)
+        endpoint.epoch = epoch
+        endpoint.models[:] = fingerprints
+        writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
+        if endpoint.volume_id:
+            # This claim stops garbage collection from dropping the records of the volume's replicas.
+            writes.append(Put(keys.volume(endpoint.volume_id), encode_json(day_of(self._now_ms()))))
+
+        compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
+        result = await self._etcd.transact(compare=compare, success=writes)
+        if not result.succeeded:
+            return None
+        return pb.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000, revision=result.revision)
+
+    async def keep_alive(self, request: pb.KeepAliveRequest) -> pb.KeepAliveResponse:
+        """Extend a worker's lease.
+
+        A process that has been replaced gets a normal response, whose larger `latest_epoch` tells it to exit.
+
+        Raises:
+            NotRegisteredError: If the lease has expired or no longer holds the endpoint.
+        """
+        worker, epoch, lease = request.worker, request.epoch, request.lease_id
+        _check_process(worker, epoch)
+        ttl_s = await self._etcd.extend_lease(lease)
+        result = await self._etcd.read([Get(self._keys.epoch(worker)), Get(self._keys.endpoint(worker))])
+        epochs, endpoints = result.reads
+        latest_epoch = int(epochs[0].value) if epochs else 0
+        if latest_epoch <= epoch:
+            if not ttl_s:
+                raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
+            if not endpoints or endpoints[0].lease != lease:
+                raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
+        return pb.KeepAliveResponse(ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, revision=result.revision)
+
+    async def deregister(self, request: pb.DeregisterRequest) -> pb.DeregisterResponse:
+        """Remove the worker's endpoint if it belongs to the caller's epoch."""
+        _check_process(request.worker, request.epoch)
+        key = self._keys.endpoint(request.worker)
+
+        async def try_deregister() -> pb.DeregisterResponse | None:
+            current = await self._etcd.read([Get(key)])
+            stored = current.by_key().get(key)
+            if stored is None or pb.Endpoint.FromString(stored.value).epoch != request.epoch:
+                return pb.DeregisterResponse(removed=False, revision=current.revision)
+            result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
+            return pb.DeregisterResponse(removed=True, revision=result.revision) if result.succeeded else None
+
+        return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
+
+
+def _check_process(worker: str, epoch: int) -> None:
+    check_worker_id(worker)
+    if epoch == 0:
+        raise InvalidRequestError("epoch", epoch, "expected the epoch that Register returned")
+
+
+def _check_registration(request: pb.RegisterRequest) -> None:
+    endpoint, models, names = request.endpoint, request.models, request.names
+    check_worker_id(endpoint.worker)
+    if not _is_address(endpoint.address):
+        raise InvalidRequestError("address", endpoint.address, "expected host:port or [v6]:port")
+    if endpoint.family not in _ADDRESS_FAMILIES:
+        raise InvalidRequestError("family", endpoint.family, "expected ipv4, ipv6 or an empty string")
+    if endpoint.volume_id:
+        check_volume_id(endpoint.volume_id)
+    check_at_most("models", len(models), MAX_MODELS_PER_WORKER)
+    if len(names) != len(models):
+        raise InvalidRequestError("names", list(names), f"expected one name for each of the {len(models)} models")
+    for model, name in zip(models, names, strict=True):
+        check_model(model)
+        check_served_name(name)
+    fingerprints = [model.fingerprint for model in models]
+    if len(set(fingerprints)) != len(fingerprints):
+        raise InvalidRequestError("models", fingerprints, "expected distinct fingerprints")
+    if endpoint.models and set(endpoint.models) != set(fingerprints):
+        raise InvalidRequestError(
+            "endpoint.models", list(endpoint.models), "expected the fingerprints of `models`, or an empty list"
+        )
+
+
+def _is_address(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    try:
+        if host.startswith("[") and host.endswith("]"):
+            ipaddress.IPv6Address(host[1:-1])
+        elif not host or ":" in host:
+            return False
+        return port.isdigit() and 0 < int(port) < 65_536
+    except ValueError:
+        return False

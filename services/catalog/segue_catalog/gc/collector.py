@@ -1,0 +1,238 @@
+"""Run garbage collection, purge and repair phase by phase, and stream their progress."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, nullcontext
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
+from segue.service.errors import ServiceError
+from segue.service.logs import get_logger
+from segue_catalog.errors import BucketNotOwnedError, CollectionRunningError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.facts.retention import Retentions
+from segue_catalog.facts.schema import Keys
+from segue_catalog.facts.validation import check_filters, check_owner
+from segue_catalog.gc.chunks import ChunkRemover, list_fingerprints, snapshot_chunks
+from segue_catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
+from segue_catalog.gc.lock import collection_lock
+from segue_catalog.gc.marking import (
+    ChunkInfo,
+    ExpiryRule,
+    MarkedChunk,
+    expire_by_retention,
+    expire_lost,
+    expire_owner,
+    mark,
+)
+from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
+from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
+from segue_catalog.gc.repair import MissingObjectSearch
+from segue_catalog.gc.responses import remove_responses
+from segue_catalog.gc.run import GcPolicy, Phase, Run, Step
+from segue_catalog.gc.tails import find_superseded_tails
+from segue_catalog.gc.volumes import remove_unclaimed_volumes
+from segue_catalog.metrics import CatalogMetrics
+
+log = get_logger(__name__)
+
+# Workers can publish more of the owner's chunks during a purge, so it repeats until a pass finds none.
+_MAX_PURGE_PASSES = 10
+
+
+class Collector:
+    """Implements CollectGarbage, Purge and Repair.
+
+    Each job yields progress messages, the last of which has `done` set. Except in a dry run, a job raises
+    `CollectionRunningError` if another job holds the lock and `CollectionInterruptedError` if it loses the lock.
+
+    Args:
+        claimed_volumes: Returns the ids of the SSD volumes of all registered workers.
+        now_ms: Returns the Unix time in milliseconds.
+    """
+
+    def __init__(
+        self,
+        etcd: EtcdClient,
+        keys: Keys,
+        store: AsyncS3Client,
+        metrics: CatalogMetrics,
+        retentions: Retentions,
+        policy: GcPolicy,
+        *,
+        claimed_volumes: Callable[[], frozenset[str]],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        self._store = store
+        self._metrics = metrics
+        self._retentions = retentions
+        self._policy = policy
+        self._claimed_volumes = claimed_volumes
+        self._now_ms = now_ms
+        self._ownership = BucketOwnership(etcd, keys, store)
+
+    async def collect(self, request: pb.CollectGarbageRequest) -> AsyncGenerator[pb.CollectGarbageResponse]:
+        """Remove everything that has expired."""
+        async with self._start_run(request.dry_run) as run:
+            owns_bucket = await self._ownership.claim(dry_run=request.dry_run)
+            for name, phase in self._phases(run, owns_bucket):
+                async for _ in phase:
+                    yield pb.CollectGarbageResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+            revision = await self._etcd.revision()
+        # The lock is released first, so that a client can start another job as soon as it sees `done`.
+        yield pb.CollectGarbageResponse(
+            collected=run.take_reported(),
+            totals=run.totals,
+            done=True,
+            bucket_owner_mismatch=not owns_bucket,
+            revision=revision,
+        )
+
+    def _phases(self, run: Run, owns_bucket: bool) -> Iterator[tuple[str, Phase]]:
+        """List the phases in order. Those that delete objects unknown to etcd require ownership of the bucket."""
+        yield "chunks", self._remove_expired_chunks(run)
+        if owns_bucket:
+            yield "orphans", record_orphans(run)
+        yield "objects", delete_due_objects(run)
+        yield "volumes", remove_unclaimed_volumes(run, self._claimed_volumes())
+        yield "decisions", remove_expired_decisions(run)
+        if owns_bucket:
+            yield "decisions", remove_unindexed_decisions(run)
+            yield "responses", remove_responses(run)
+            yield "uploads", abort_stale_uploads(run)
+
+    async def _remove_expired_chunks(self, run: Run) -> Phase:
+        overrides, _ = await self._retentions.read_overrides()
+        for fingerprint in await list_fingerprints(run):
+            chunks = await snapshot_chunks(run, fingerprint)
+            yield
+            superseded = await find_superseded_tails(run, fingerprint, chunks)
+            rule = expire_by_retention(run.today, self._retentions.default, overrides, superseded)
+            marked = await _mark_in_thread(run, chunks, rule, keep_pinned=True)
+            async for _ in ChunkRemover(run, fingerprint).remove(marked):
+                yield
+
+    async def purge(self, request: pb.PurgeRequest) -> AsyncGenerator[pb.PurgeResponse]:
+        """Remove one owner's chunks, objects and responses regardless of their age and without a grace period."""
+        owner, keep_pinned = request.owner, not request.include_pinned
+        check_owner(owner)
+        notified_volumes: set[str] = set()
+        async with self._start_run(request.dry_run) as run:
+            for _pass in range(1 if run.dry_run else _MAX_PURGE_PASSES):
+                removed_before, kept = run.totals.chunks_removed, 0
+                for fingerprint in await list_fingerprints(run):
+                    chunks = await snapshot_chunks(run, fingerprint, owner)
+                    marked = await _mark_in_thread(run, chunks, expire_owner(owner), keep_pinned=keep_pinned)
+                    kept += len(chunks) - len(marked)
+                    remover = ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True)
+                    async for _ in remover.remove(marked):
+                        yield pb.PurgeResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+                    notified_volumes |= remover.notified_volumes
+                async for _ in _purge_objects(run, owner):
+                    yield pb.PurgeResponse(phase="objects", collected=run.take_reported(), totals=run.totals)
+                if run.totals.chunks_removed == removed_before:
+                    break
+            async for _ in remove_responses(run, owner):
+                yield pb.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
+            revision = await self._etcd.revision()
+        yield pb.PurgeResponse(
+            totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes), revision=revision
+        )
+
+    async def repair(self, request: pb.RepairRequest) -> AsyncGenerator[pb.RepairResponse]:
+        """Remove chunks whose objects are missing, together with their descendants and pins.
+
+        Raises:
+            BucketNotOwnedError: If the bucket's ownership marker is missing or does not match.
+        """
+        check_filters(request.fingerprint, request.owner)
+        pinned = 0
+        async with self._start_run(request.dry_run) as run:
+            await self._require_ownership()
+            fingerprints = [request.fingerprint] if request.fingerprint else await list_fingerprints(run)
+            for fingerprint in fingerprints:
+                search = MissingObjectSearch(run, fingerprint, request.owner)
+                async for missing in search.scan():
+                    yield pb.RepairResponse(phase="objects", missing=missing, totals=run.totals)
+                lost = await search.confirm()
+                # A bucket that disappeared during the search would have answered "not found" for every object.
+                await self._require_ownership()
+                chunks = await snapshot_chunks(run, fingerprint, request.owner) if lost else []
+                marked = await _mark_in_thread(run, chunks, expire_lost(lost), keep_pinned=False)
+                pinned += sum(chunk.info.pinned for chunk in marked)
+                async for _ in ChunkRemover(run, fingerprint, keep_pinned=False).remove(marked):
+                    yield pb.RepairResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+            revision = await self._etcd.revision()
+        yield pb.RepairResponse(totals=run.totals, done=True, pinned=pinned, revision=revision)
+
+    async def _require_ownership(self) -> None:
+        if not await self._ownership.is_verified():
+            raise BucketNotOwnedError(self._store.config.bucket)
+
+    @asynccontextmanager
+    async def _start_run(self, dry_run: bool) -> AsyncIterator[Run]:
+        holder = f"{socket.gethostname()} (pid {os.getpid()})"
+        async with nullcontext() if dry_run else collection_lock(self._etcd, self._keys, holder) as lock:
+            run = Run(self._etcd, self._keys, self._store, self._metrics, self._policy, lock, self._now_ms())
+            run.reached(Step.LOCKED)
+            yield run
+
+
+async def _mark_in_thread(
+    run: Run, chunks: list[ChunkInfo], rule: ExpiryRule, *, keep_pinned: bool
+) -> list[MarkedChunk]:
+    # Marking a million chunks takes seconds, during which the event loop must keep serving lookups.
+    marked = await asyncio.to_thread(mark, chunks, rule, keep_pinned=keep_pinned)
+    run.reached(Step.MARKED)
+    return marked
+
+
+async def _purge_objects(run: Run, owner: str) -> Phase:
+    for fingerprint in await list_fingerprints(run):
+        async for _ in record_orphans(run, f"{CHUNK_OBJECTS_PREFIX}{fingerprint}/{owner}/", purge=True):
+            yield
+    async for _ in delete_due_objects(run, purged_owner=owner):
+        yield
+
+
+async def collect_periodically(collector: Collector, interval_s: float) -> None:
+    """Collect garbage about every `interval_s` seconds until cancelled.
+
+    Every catalog process runs this loop. Jitter spreads their attempts, and the lock prevents overlaps.
+    """
+    while True:
+        await asyncio.sleep(interval_s * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+        started = time.monotonic()
+        try:
+            async with aclosing(collector.collect(pb.CollectGarbageRequest())) as messages:
+                async for message in messages:
+                    if message.done:
+                        _log_result(message, time.monotonic() - started)
+        except CollectionRunningError:
+            pass
+        except (ServiceError, EtcdError, StoreError) as error:
+            log.warning("garbage collection failed", error=str(error), retry_within_s=interval_s * 1.5)
+
+
+def _log_result(result: pb.CollectGarbageResponse, seconds: float) -> None:
+    if result.bucket_owner_mismatch:
+        log.warning(OWNER_MISMATCH_WARNING)
+    log.info(
+        "garbage collection finished",
+        seconds=round(seconds, 1),
+        chunks_examined=result.totals.chunks_examined,
+        chunks_removed=result.totals.chunks_removed,
+        objects_removed=result.totals.objects_removed,
+        bytes_removed=result.totals.bytes_removed,
+        objects_waiting=result.totals.objects_waiting,
+    )

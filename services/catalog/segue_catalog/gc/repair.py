@@ -1,0 +1,73 @@
+"""Find published chunks whose objects are missing from the bucket, for `Collector.repair` to remove.
+
+This happens when objects are deleted by hand, or when etcd is restored from a backup that predates a garbage
+collection. Only a "not found" response counts as missing. Any other failure raises `StoreError` and ends the repair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue_catalog.gc.run import Run
+from segue_catalog.parallel import batched, gather
+
+# The S3 client's thread pool limits how many of these requests are actually in flight.
+_OBJECTS_PER_BATCH = 256
+
+
+@dataclass(frozen=True, slots=True)
+class _Reference:
+    """One object of a chunk, with the etcd revision of the chunk's record."""
+
+    chunk_hash: str
+    revision: int
+    group: str
+    key: str
+
+
+class MissingObjectSearch:
+    """Checks every object of one model with a HEAD request. A non-empty `owner` limits the search to that tenant."""
+
+    def __init__(self, run: Run, fingerprint: str, owner: str) -> None:
+        self._run = run
+        self._fingerprint = fingerprint
+        self._owner = owner
+        self._suspects: list[_Reference] = []
+
+    async def scan(self) -> AsyncIterator[list[pb.MissingObject]]:
+        """Yield the missing objects of each page of chunk records."""
+        run = self._run
+        async for page in run.etcd.scan(run.keys.records("chunks", self._fingerprint)):
+            references: list[_Reference] = []
+            for kv in page:
+                chunk = pb.Chunk.FromString(kv.value)
+                if not self._owner or chunk.owner == self._owner:
+                    references += [
+                        _Reference(chunk.hash, kv.mod_revision, receipt.group, receipt.key)
+                        for receipt in chunk.receipts
+                    ]
+            run.totals.objects_examined += len(references)
+            missing = await self._filter_missing(references)
+            self._suspects += missing
+            yield [
+                pb.MissingObject(fingerprint=self._fingerprint, hash=item.chunk_hash, group=item.group, key=item.key)
+                for item in missing
+            ]
+
+    async def confirm(self) -> dict[bytes, int]:
+        """Check the objects that `scan` reported again, because a worker may have uploaded them since.
+
+        Returns:
+            The record's revision, by raw hash, for each chunk that still lacks an object.
+        """
+        return {bytes.fromhex(item.chunk_hash): item.revision for item in await self._filter_missing(self._suspects)}
+
+    async def _filter_missing(self, references: Sequence[_Reference]) -> list[_Reference]:
+        missing: list[_Reference] = []
+        for batch in batched(references, _OBJECTS_PER_BATCH):
+            self._run.check_lock()
+            stats = await gather(self._run.store.stat(reference.key) for reference in batch)
+            missing += [reference for reference, stat in zip(batch, stats, strict=True) if stat is None]
+        return missing

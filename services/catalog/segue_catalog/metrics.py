@@ -1,0 +1,71 @@
+"""Prometheus metrics of the catalog. No label identifies a tenant, a worker or a chunk."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+
+from segue.contracts.v1 import catalog_pb2 as pb
+
+_DURATION_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+
+
+class CatalogMetrics:
+    """Creates the catalog's metrics in `registry`."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        counter = partial(Counter, registry=registry)
+        gauge = partial(Gauge, registry=registry)
+        histogram = partial(Histogram, registry=registry, buckets=_DURATION_BUCKETS_S)
+
+        self.rpc_seconds = histogram("segue_catalog_rpc_seconds", "Duration of gRPC calls.", ("method", "code"))
+        self._etcd_seconds = histogram(
+            "segue_catalog_etcd_seconds", "Duration of requests to etcd.", ("operation", "answered")
+        )
+        self._store_seconds = histogram(
+            "segue_catalog_store_seconds",
+            "Duration of requests to the object store, including the wait for a free thread.",
+            ("operation", "answered"),
+        )
+        self.watch_events = counter(
+            "segue_catalog_watch_events_total",
+            "Events of the etcd watch on worker endpoints: snapshot, changes, lost or resumed.",
+            ("event",),
+        )
+        self.watch_lag = gauge(
+            "segue_catalog_watch_lag_seconds",
+            "Time since the etcd watch on worker endpoints was disconnected, or 0 while it is connected.",
+        )
+        self.endpoint_watchers = gauge("segue_catalog_endpoint_watchers", "Open WatchEndpoints streams.")
+        self.conflicts = counter(
+            "segue_catalog_conflicts_total",
+            "Chunks whose hash is recorded with different tokens than the caller's. Alert on any increase.",
+            ("where",),
+        )
+        self.unknown_replicas = counter(
+            "segue_catalog_replicas_of_unknown_chunks_total",
+            "Unpublished chunks for which replica updates were skipped.",
+        )
+        self._collected = counter(
+            "segue_catalog_collected_total", "Items removed by garbage collection, purge and repair.", ("reason",)
+        )
+        self._collected_bytes = counter("segue_catalog_collected_bytes_total", "Total size of deleted objects.")
+        self.unreadable_decisions = counter(
+            "segue_catalog_unreadable_decisions_total", "Reads of decision batches that were missing or corrupt."
+        )
+        # Prometheus sees the first conflict as an increase only if the series already exists.
+        for operation in ("publish", "lookup"):
+            self.conflicts.labels(operation)
+
+    def observe_etcd(self, operation: str, seconds: float, answered: bool) -> None:
+        self._etcd_seconds.labels(operation, str(answered).lower()).observe(seconds)
+
+    def observe_store(self, operation: str, seconds: float, answered: bool) -> None:
+        self._store_seconds.labels(operation, str(answered).lower()).observe(seconds)
+
+    def count_collected(self, item: pb.Collected) -> None:
+        reason = pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()
+        self._collected.labels(reason).inc()
+        if item.key:
+            self._collected_bytes.inc(item.bytes)

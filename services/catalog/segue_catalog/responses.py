@@ -1,0 +1,85 @@
+"""Store the responses of `/v1/responses` in the bucket, so that any ingress can continue a conversation.
+
+Each response is one object, `responses/<owner>/<id>`: the BLAKE3-256 hash of a serialized `StoredResponse`, followed
+by that message. Its body belongs to the ingress and is not interpreted here. Objects never refer to each other and
+have no record in etcd, so they can be deleted in any order and survive the loss of etcd.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from blake3 import blake3
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.s3.async_client import AsyncS3Client
+from segue.service.logs import get_logger
+from segue_catalog.errors import InvalidRequestError, UnknownResponseError
+from segue_catalog.facts.validation import check_at_most, check_owner
+
+log = get_logger(__name__)
+
+RESPONSES_PREFIX = "responses/"
+RESPONSE_KEY = re.compile(rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/resp_[0-9a-f]{{32}}")
+MAX_BODY_BYTES = 8 << 20
+_HASH_BYTES = 32
+
+
+class ResponseStore:
+    """Implements PutResponse, GetResponse and DeleteResponse.
+
+    Every method can raise `InvalidRequestError` or `StoreError`.
+
+    Args:
+        store: The bucket.
+        retention_ms: How long a response can be read after it was stored. Zero disables storing.
+        now_ms: Returns the Unix time in milliseconds.
+    """
+
+    def __init__(self, store: AsyncS3Client, retention_ms: int, *, now_ms: Callable[[], int]) -> None:
+        self._store = store
+        self._retention_ms = retention_ms
+        self._now_ms = now_ms
+
+    async def put(self, request: pb.PutResponseRequest) -> pb.PutResponseResponse:
+        key, body = _object_key(request.owner, request.id), request.body
+        check_at_most("size of body", len(body), MAX_BODY_BYTES)
+        if not self._retention_ms:
+            return pb.PutResponseResponse(stored=False)
+        record = pb.StoredResponse(key=key, stored_ms=self._now_ms(), body=body).SerializeToString()
+        await self._store.put(key, blake3(record).digest() + record)
+        return pb.PutResponseResponse(stored=True)
+
+    async def get(self, request: pb.GetResponseRequest) -> pb.GetResponseResponse:
+        """Return a response's body, or raise `UnknownResponseError`."""
+        stored = await self._read(_object_key(request.owner, request.id))
+        if stored is None:
+            raise UnknownResponseError(request.id)
+        return pb.GetResponseResponse(body=stored.body)
+
+    async def delete(self, request: pb.DeleteResponseRequest) -> pb.DeleteResponseResponse:
+        key = _object_key(request.owner, request.id)
+        existed = await self._read(key) is not None
+        await self._store.remove(key)  # An expired or corrupt object still holds the tenant's text.
+        return pb.DeleteResponseResponse(removed=existed)
+
+    async def _read(self, key: str) -> pb.StoredResponse | None:
+        """Return the response under `key`, unless it is missing, corrupt or expired."""
+        data = await self._store.read(key)
+        if data is None:
+            return None
+        digest, record = data[:_HASH_BYTES], data[_HASH_BYTES:]
+        stored = pb.StoredResponse.FromString(record) if blake3(record).digest() == digest else None
+        if stored is None or stored.key != key:
+            log.warning("a stored response is corrupt and counts as missing", key=key)
+            return None
+        return stored if self._now_ms() < stored.stored_ms + self._retention_ms else None
+
+
+def _object_key(owner: str, response_id: str) -> str:
+    check_owner(owner)
+    key = f"{RESPONSES_PREFIX}{owner}/{response_id}"
+    if not RESPONSE_KEY.fullmatch(key):
+        raise InvalidRequestError("id", response_id, "expected 'resp_' and 32 lowercase hex digits")
+    return key

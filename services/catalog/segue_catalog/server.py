@@ -1,0 +1,181 @@
+"""Assemble the catalog's components and start the service once etcd and the object store are reachable."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+from segue.backoff import Backoff
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError, StoreUnavailableError
+from segue.service.errors import StartError
+from segue.service.lifecycle import Service
+from segue.service.logs import get_logger
+from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.etcd.client import EtcdClient, Login, Tls
+from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from segue_catalog.facts.decisions import DecisionLog
+from segue_catalog.facts.demands import Demands, DemandWatcher
+from segue_catalog.facts.endpoints import EndpointWatcher
+from segue_catalog.facts.lookup import PrefixLookup
+from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.publish import Publisher
+from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
+from segue_catalog.facts.schema import MS_PER_DAY, Keys
+from segue_catalog.facts.workers import WorkerRegistry
+from segue_catalog.gc.collector import Collector, collect_periodically
+from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
+from segue_catalog.gc.run import GcPolicy
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.responses import ResponseStore
+from segue_catalog.settings import CatalogSettings
+
+log = get_logger(__name__)
+
+_STARTUP_BACKOFF = Backoff(initial_s=0.2, max_s=2.0, jitter=0.95)
+_ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
+_STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
+
+
+def unix_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def create_servicer(
+    settings: CatalogSettings,
+    etcd: EtcdClient,
+    store: AsyncS3Client,
+    metrics: CatalogMetrics,
+    now_ms: Callable[[], int] = unix_ms,
+) -> CatalogServicer:
+    """Wire the components together. The caller must run the servicer's two watchers and close the clients."""
+    keys = Keys(settings.etcd_prefix)
+    endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
+    claimed_volumes = endpoint_watcher.claimed_volumes
+    models = ModelRegistry(etcd, keys)
+    retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
+    response_ms = round(settings.response_days * MS_PER_DAY)
+    policy = GcPolicy(round(settings.gc_grace_s * 1_000), settings.gc_volume_days, settings.decision_days, response_ms)
+    return CatalogServicer(
+        etcd=etcd,
+        keys=keys,
+        store=store,
+        metrics=metrics,
+        workers=WorkerRegistry(etcd, keys, lease_ttl_s=settings.lease_ttl_s, now_ms=now_ms),
+        endpoint_watcher=endpoint_watcher,
+        models=models,
+        lookup=PrefixLookup(etcd, keys, metrics, claimed_volumes=claimed_volumes),
+        publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
+        demands=Demands(etcd, keys),
+        demand_watcher=DemandWatcher(etcd, keys),
+        pins=Pins(etcd, keys, now_ms=now_ms),
+        usage=UsageRecorder(etcd, keys, now_ms=now_ms),
+        retentions=retentions,
+        collector=Collector(
+            etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
+        ),
+        responses=ResponseStore(store, response_ms, now_ms=now_ms),
+        decisions=DecisionLog(etcd, keys, store, metrics, now_ms=now_ms),
+    )
+
+
+def create_clients(settings: CatalogSettings, metrics: CatalogMetrics) -> tuple[EtcdClient, AsyncS3Client]:
+    """Create the etcd and S3 clients inside the running event loop. They connect on first use.
+
+    Raises:
+        StartError: If a TLS file cannot be read.
+    """
+    login = None
+    if settings.etcd_user is not None and settings.etcd_password is not None:
+        login = Login(settings.etcd_user, settings.etcd_password.get_secret_value())
+    etcd = EtcdClient(
+        settings.etcd_endpoint,
+        timeout_s=settings.etcd_timeout_s,
+        tls=_etcd_tls(settings),
+        login=login,
+        observe=metrics.observe_etcd,
+    )
+    store = AsyncS3Client(
+        settings.s3_config(), metrics.observe_store, threads=settings.s3_threads, timeout_s=settings.s3_timeout_s
+    )
+    return etcd, store
+
+
+async def build(settings: CatalogSettings, service: Service) -> None:
+    """Set up the catalog within `service`, which reports ready when this returns.
+
+    Raises:
+        StartError: If etcd or the object store rejects the catalog, or stays unavailable for `startup_wait_s`.
+    """
+    metrics = CatalogMetrics(service.metrics.registry)
+    etcd, store = create_clients(settings, metrics)
+    service.on_close("etcd client", etcd.close)
+    service.on_close("object store client", store.close)
+    catalog = create_servicer(settings, etcd, store, metrics)
+
+    deadline = time.monotonic() + settings.startup_wait_s
+    await _wait_for_dependency(etcd.revision, deadline, _ETCD_SETTINGS)
+    await _wait_for_dependency(partial(store.ensure_bucket, settings.s3_create_bucket), deadline, _STORE_SETTINGS)
+
+    async def claim_bucket() -> None:
+        if not await BucketOwnership(etcd, catalog.keys, store).claim():
+            log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+
+    await _wait_for_dependency(claim_bucket, deadline, f"{_ETCD_SETTINGS}, or {_STORE_SETTINGS}")
+
+    async def end_watch_streams(_timeout_s: float) -> None:
+        await catalog.endpoint_watcher.close()
+        await catalog.demand_watcher.close()
+
+    service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
+    service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
+    service.spawn(catalog.demand_watcher.run(), "demand watch")
+    service.on_drain(end_watch_streams)
+    if settings.gc_interval_s:
+        service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")
+    # Before the first endpoint map arrives, the cluster would appear to have no workers.
+    await _wait_for_dependency(catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
+
+
+async def _wait_for_dependency(probe: Callable[[], Awaitable[object]], deadline: float, setting_names: str) -> None:
+    """Retry `probe` until the `time.monotonic` deadline. An error that retrying cannot fix fails immediately."""
+    for failures in itertools.count(1):
+        try:
+            await probe()
+            return
+        except (EtcdUnavailableError, StoreUnavailableError) as error:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                raise StartError(
+                    f"{error}; startup_wait_s has passed", remedy=f"start it, or check the settings {setting_names}"
+                ) from error
+            if failures == 1:
+                log.warning("waiting for a dependency", error=str(error), remaining_s=round(remaining_s))
+            await asyncio.sleep(_STARTUP_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
+        except (EtcdError, StoreError) as error:
+            raise StartError(str(error), remedy=f"check the settings {setting_names}") from error
+
+
+def _etcd_tls(settings: CatalogSettings) -> Tls | None:
+    if settings.etcd_ca_file is None:
+        return None
+    return Tls(
+        _read_pem(settings.etcd_ca_file, "etcd_ca_file"),
+        _read_pem(settings.etcd_cert_file, "etcd_cert_file") if settings.etcd_cert_file else None,
+        _read_pem(settings.etcd_key_file, "etcd_key_file") if settings.etcd_key_file else None,
+    )
+
+
+def _read_pem(path: Path, setting: str) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise StartError(
+            f"{setting}: {path} cannot be read ({error.strerror})", remedy="set it to a readable PEM file"
+        ) from None

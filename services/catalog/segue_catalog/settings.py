@@ -1,0 +1,120 @@
+"""Catalog configuration."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, ClassVar, Self
+
+from pydantic import Field, SecretStr, field_validator, model_validator
+
+from segue.s3.settings import Encryption, S3Config, check_s3_settings, to_s3_config
+from segue.service.settings import Group, HttpEndpoint, ServiceSettings
+
+ETCD = Group("etcd")
+STORE = Group("Object store")
+GC = Group("Garbage collection")
+
+
+class CatalogSettings(ServiceSettings):
+    """The catalog records KV cache chunks and registered workers in etcd."""
+
+    service: ClassVar[str] = "catalog"
+
+    lease_ttl_s: int = Field(
+        15, ge=2, le=3_600, description="Seconds that a worker stays registered after its last keepalive."
+    )
+    startup_wait_s: float = Field(
+        30.0, ge=0, le=3_600, description="Seconds to wait for etcd and the object store at startup."
+    )
+
+    etcd_endpoint: Annotated[str, ETCD] = Field(
+        "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."
+    )
+    etcd_prefix: Annotated[str, ETCD] = Field(
+        "segue/", description="Prefix of all etcd keys, ending in '/'. Each cluster needs its own."
+    )
+    etcd_user: Annotated[str | None, ETCD] = Field(None, description="User name, if etcd requires authentication.")
+    etcd_password: Annotated[SecretStr | None, ETCD] = Field(None, description="Password of etcd_user.")
+    etcd_ca_file: Annotated[Path | None, ETCD] = Field(
+        None, description="PEM file of the CA that signed etcd's certificate. Setting it enables TLS."
+    )
+    etcd_cert_file: Annotated[Path | None, ETCD] = Field(None, description="PEM client certificate for etcd.")
+    etcd_key_file: Annotated[Path | None, ETCD] = Field(None, description="PEM private key of etcd_cert_file.")
+    etcd_timeout_s: Annotated[float, ETCD] = Field(
+        2.0, ge=0.05, le=60, description="Timeout of each etcd request, in seconds."
+    )
+
+    s3_endpoint: Annotated[HttpEndpoint, STORE] = Field(
+        "http://127.0.0.1:9000", description="URL of the S3-compatible store, as http[s]://HOST:PORT."
+    )
+    s3_bucket: Annotated[str, STORE] = Field(
+        "segue", min_length=3, max_length=63, description="Bucket for KV cache chunks, responses and routing decisions."
+    )
+    s3_access_key: Annotated[str, STORE] = Field(
+        "", description="S3 access key. Without it, the AWS credential chain applies."
+    )
+    s3_secret_key: Annotated[SecretStr, STORE] = Field(SecretStr(""), description="S3 secret key.")
+    s3_region: Annotated[str, STORE] = Field("us-east-1", description="Region used to sign S3 requests.")
+    s3_ca_file: Annotated[Path | None, STORE] = Field(None, description="PEM file of the store's private CA.")
+    s3_sse: Annotated[Encryption | None, STORE] = Field(
+        None, description="Server-side encryption to request: AES256 (SSE-S3) or aws:kms (SSE-KMS)."
+    )
+    s3_sse_kms_key_id: Annotated[str, STORE] = Field(
+        "", description="KMS key for aws:kms, in place of the store's default key."
+    )
+    s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
+    s3_threads: Annotated[int, STORE] = Field(16, ge=1, le=256, description="Maximum concurrent S3 requests.")
+    s3_timeout_s: Annotated[float, STORE] = Field(
+        3.0, ge=0.05, le=60, description="Connect and read timeout of S3 requests, in seconds."
+    )
+
+    gc_interval_s: Annotated[float, GC] = Field(
+        3_600.0, ge=0, le=604_800, description="Average seconds between automatic collections. 0 disables them."
+    )
+    gc_grace_s: Annotated[float, GC] = Field(
+        3_600.0,
+        ge=60,
+        le=604_800,
+        description="Seconds before an unreferenced object is deleted. It must exceed the longest restore or upload.",
+    )
+    gc_idle_days: Annotated[int, GC] = Field(
+        30, ge=0, le=36_500, description="Days that an unused chunk is kept. 0 means no limit."
+    )
+    gc_max_age_days: Annotated[int, GC] = Field(
+        0, ge=0, le=36_500, description="Days after which a chunk is removed even if it is in use. 0 means no limit."
+    )
+    gc_volume_days: Annotated[int, GC] = Field(
+        7,
+        ge=1,
+        le=36_500,
+        description="Days that the contents of an SSD volume stay recorded while no worker uses the volume.",
+    )
+    decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
+    response_days: Annotated[float, GC] = Field(
+        30.0, ge=0, le=36_500, description="Days that a response of /v1/responses is kept. With 0, none is stored."
+    )
+
+    def s3_config(self) -> S3Config:
+        """Return the location and credentials of the bucket."""
+        return to_s3_config(self)
+
+    @field_validator("etcd_prefix")
+    @classmethod
+    def _check_prefix(cls, value: str) -> str:
+        if not value.endswith("/") or not value.isascii() or not value.isprintable():
+            raise ValueError("expected printable ASCII that ends in '/', such as segue/")
+        return value
+
+    @model_validator(mode="after")
+    def _check_credentials(self) -> Self:
+        for first, second in (("etcd_user", "etcd_password"), ("etcd_cert_file", "etcd_key_file")):
+            if (getattr(self, first) is None) != (getattr(self, second) is None):
+                raise ValueError(f"only one of {first} and {second} is set: set both or neither")
+        if self.etcd_cert_file is not None and self.etcd_ca_file is None:
+            raise ValueError("etcd_cert_file requires TLS: set etcd_ca_file too")
+        return self
+
+    @model_validator(mode="after")
+    def _check_s3(self) -> Self:
+        check_s3_settings(self)
+        return self

@@ -1,0 +1,113 @@
+"""Translate the prompt of a Messages request into a `Conversation`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Any, TypeVar
+
+from segue_ingress.anthropic.blocks import (
+    AssistantBlock,
+    TextBlock,
+    TextContent,
+    ThinkingBlock,
+    ToolResultBlock,
+    ToolUseBlock,
+    UserBlock,
+    join_text,
+    paragraphs,
+)
+from segue_ingress.anthropic.request_fields import CustomTool, PromptBody
+from segue_ingress.errors import bad_request
+from segue_ingress.inference.request import reasoning_variables
+from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
+
+T = TypeVar("T")
+
+# Claude Code starts its system prompt with this line. Its value varies, which would defeat the prefix cache.
+_BILLING_HEADER = "x-anthropic-billing-header:"
+
+
+def to_conversation(body: PromptBody) -> Conversation:
+    """Translate the prompt. A final assistant message is a prefill, which the model continues.
+
+    Raises:
+        ApiError: 400 if the last message is a tool call, or if no message has content.
+    """
+    messages = list(_messages(body))
+    if messages and messages[-1] == Message("assistant"):
+        messages.pop()
+    if not messages:
+        raise bad_request("Invalid 'messages': they are all empty; add a user message.", "messages")
+    if messages[-1].tool_calls:
+        raise bad_request("Invalid 'messages': they end with a tool_use block; add its tool_result.", "messages")
+    return Conversation(
+        messages,
+        tools=[_tool(tool) for tool in body.tools],
+        template_kwargs=_template_kwargs(body),
+        continue_final_message=messages[-1].role == "assistant",
+    )
+
+
+def _messages(body: PromptBody) -> Iterator[Message]:
+    """Yield the turns. As in Anthropic's API, consecutive messages with the same role form one turn."""
+    yield from _system_turn(body.system)
+    last_user = max((index for index, message in enumerate(body.messages) if message.role == "user"), default=0)
+    shown = (
+        message
+        for index, message in enumerate(body.messages)
+        if not (message.role == "system" and message.clear_at == "next_user_message" and index < last_user)
+    )
+    for role, messages in groupby(shown, lambda message: message.role):
+        blocks: list[Any] = [block for message in messages for block in _blocks(message.content)]
+        if role == "system":
+            yield from _system_turn(blocks)
+        elif role == "user":
+            yield from _user_turn(blocks)
+        else:
+            yield _assistant_turn(blocks)
+
+
+def _blocks(content: str | Sequence[T]) -> Sequence[T | TextBlock]:
+    return [TextBlock(type="text", text=content)] if isinstance(content, str) else content
+
+
+def _system_turn(content: TextContent) -> Iterator[Message]:
+    texts = (block.text for block in _blocks(content))
+    if prompt := paragraphs(text.partition("\n")[2] if text.startswith(_BILLING_HEADER) else text for text in texts):
+        yield Message("system", prompt)
+
+
+def _user_turn(blocks: Sequence[UserBlock]) -> Iterator[Message]:
+    """Yield the tool results first, because templates expect them directly after their calls."""
+    results = [block for block in blocks if isinstance(block, ToolResultBlock)]
+    for result in results:
+        yield Message("tool", result.text, tool_call_id=result.tool_use_id)
+    text = join_text(block for block in blocks if not isinstance(block, ToolResultBlock))
+    if text or not results:
+        yield Message("user", text)
+
+
+def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:
+    """Join the blocks without separators, which gives back the text that the model generated."""
+    return Message(
+        "assistant",
+        "".join(block.text for block in blocks if isinstance(block, TextBlock)),
+        tool_calls=tuple(
+            ToolCall(block.id, block.name, json.dumps(block.input, ensure_ascii=False))
+            for block in blocks
+            if isinstance(block, ToolUseBlock)
+        ),
+        reasoning="".join(block.reasoning for block in blocks if isinstance(block, ThinkingBlock)) or None,
+    )
+
+
+def _tool(tool: CustomTool) -> Tool:
+    examples = (f"Example input: {json.dumps(example, ensure_ascii=False)}" for example in tool.input_examples)
+    return Tool(tool.name, paragraphs([tool.description, *examples]) or None, tool.input_schema, tool.strict)
+
+
+def _template_kwargs(body: PromptBody) -> dict[str, Any]:
+    thinking = {"enable_thinking": body.thinking.type != "disabled"} if body.thinking else {}
+    return reasoning_variables(body.output_config.effort) | thinking | body.chat_template_kwargs

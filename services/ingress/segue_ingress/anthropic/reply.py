@@ -1,0 +1,136 @@
+"""Translate a generation's events into Anthropic's stream events and final message."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+
+from pydantic_core import from_json, to_json
+
+from segue_ingress.anthropic.blocks import thinking_signature
+from segue_ingress.anthropic.request_fields import MessagesBody
+from segue_ingress.inference.events import (
+    Event,
+    Finished,
+    Json,
+    ReasoningDelta,
+    Started,
+    TextDelta,
+    ToolCallArguments,
+    ToolCallStart,
+)
+
+_EMPTY_TEXT = {"type": "text", "text": ""}
+_EMPTY_THINKING = {"type": "thinking", "thinking": "", "signature": ""}
+
+
+class Reply:
+    """The assistant's message while it is being generated. At most one content block is open at a time.
+
+    Attributes:
+        message: The response of a request that does not stream. It is complete after the `Finished` event.
+    """
+
+    def __init__(self, message_id: str, body: MessagesBody) -> None:
+        self._max_tokens = body.max_tokens
+        self._omit_thinking = body.thinking is not None and body.thinking.display == "omitted"
+        self._closed_blocks: list[Json] = []
+        self._open_block: Json | None = None
+        self._open_text = io.StringIO()
+        self.message: Json = {
+            "id": message_id,
+            "type": "message",
+            "role": "assistant",
+            "model": body.model,
+            "content": [],
+            "stop_reason": None,
+            "stop_sequence": None,
+        }
+
+    def feed(self, event: Event) -> Iterator[Json]:
+        """Add `event` to the message and yield the stream events that report it."""
+        match event:
+            case Started():
+                yield {"type": "message_start", "message": self.message | {"usage": _usage(event)}}
+            case Finished():
+                yield from self._finish(event)
+            case TextDelta(text):
+                yield from self._open(_EMPTY_TEXT)
+                self._open_text.write(text)
+                yield self._delta("text_delta", text=text)
+            case ReasoningDelta(text):
+                yield from self._open(_EMPTY_THINKING)
+                self._open_text.write(text)
+                # Pings keep clients from timing out while the reasoning is omitted.
+                yield {"type": "ping"} if self._omit_thinking else self._delta("thinking_delta", thinking=text)
+            case ToolCallStart():
+                yield from self._open({"type": "tool_use", "id": event.id, "name": event.name, "input": {}})
+            case ToolCallArguments(text=text):
+                self._open_text.write(text)
+                yield self._delta("input_json_delta", partial_json=text)
+
+    def _open(self, empty_block: Json) -> Iterator[Json]:
+        if self._open_block is not empty_block:
+            yield from self._close()
+            self._open_block, self._open_text = empty_block, io.StringIO()
+            yield {"type": "content_block_start", "index": len(self._closed_blocks), "content_block": empty_block}
+
+    def _delta(self, kind: str, **fields: str) -> Json:
+        return {"type": "content_block_delta", "index": len(self._closed_blocks), "delta": {"type": kind, **fields}}
+
+    def _close(self) -> Iterator[Json]:
+        if self._open_block is None:
+            return
+        block, text = dict(self._open_block), self._open_text.getvalue()
+        if block["type"] == "text":
+            block["text"] = text
+        elif block["type"] == "tool_use":
+            block["input"] = _tool_input(text)
+        else:
+            block["thinking"] = "" if self._omit_thinking else text
+            block["signature"] = thinking_signature(text if self._omit_thinking else "")
+            yield self._delta("signature_delta", signature=block["signature"])
+        yield {"type": "content_block_stop", "index": len(self._closed_blocks)}
+        self._closed_blocks.append(block)
+        self._open_block = None
+
+    def _finish(self, result: Finished) -> Iterator[Json]:
+        if self._open_block is None and self._max_tokens:
+            yield from self._open(_EMPTY_TEXT)  # Applications commonly read `content[0].text` without checking.
+        yield from self._close()
+        reason = self._stop_reason(result)
+        stop = {"stop_reason": reason, "stop_sequence": result.stop_reason if reason == "stop_sequence" else None}
+        usage = _usage(result, result.completion_tokens, result.reasoning_tokens)
+        self.message |= {"content": self._closed_blocks, **stop, "usage": usage, "segue": result.details}
+        yield {"type": "message_delta", "delta": stop, "usage": usage, "segue": result.details}
+        yield {"type": "message_stop"}
+
+    def _stop_reason(self, result: Finished) -> str:
+        if result.finish_reason == "tool_calls":
+            return "tool_use"
+        if isinstance(result.stop_reason, str):
+            return "stop_sequence"
+        if result.finish_reason == "stop":
+            return "end_turn"
+        return "max_tokens" if result.completion_tokens >= self._max_tokens else "model_context_window_exceeded"
+
+
+def _usage(prompt: Started | Finished, output_tokens: int = 0, thinking_tokens: int = 0) -> Json:
+    """Unlike in OpenAI's API, the input counts do not overlap: their sum is the prompt's length."""
+    return {
+        "input_tokens": prompt.prompt_tokens - prompt.cached_tokens,
+        "cache_read_input_tokens": prompt.cached_tokens,
+        "cache_creation_input_tokens": 0,
+        "output_tokens": output_tokens,
+        "output_tokens_details": {"thinking_tokens": thinking_tokens},
+    }
+
+
+def _tool_input(arguments: str) -> Json:
+    """Parse a call's arguments. If they were cut short, keep the complete members, as the SDK does in a stream."""
+    try:
+        # A number such as 1e999 is parsed as infinity, which a JSON response cannot hold.
+        value = from_json(to_json(from_json(arguments, allow_partial=True), inf_nan_mode="null"))
+    except ValueError:
+        return {}
+    return value if isinstance(value, dict) else {}

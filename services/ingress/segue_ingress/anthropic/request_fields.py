@@ -1,0 +1,137 @@
+"""The bodies of POST /v1/messages and POST /v1/messages/count_tokens, including their beta fields.
+
+Hints that Segue does not follow, such as `thinking.budget_tokens` and a tool's `defer_loading`, are left undeclared so
+that the response names them as ignored. Refusing them would lock out Claude Code.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, model_validator
+
+from segue_ingress.anthropic.blocks import AssistantBlock, Cacheable, TextContent, UserBlock
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
+from segue_ingress.tools.constraints import NamedTool, ToolChoice
+
+_Name = Annotated[str, Field(min_length=1, max_length=256)]
+_StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
+
+
+class UserMessage(Cacheable):
+    role: Literal["user"]
+    content: str | Items[UserBlock]
+
+
+class AssistantMessage(Cacheable):
+    role: Literal["assistant"]
+    content: str | Items[AssistantBlock]
+
+
+class SystemMessage(Cacheable):
+    role: Literal["system"]
+    content: TextContent = ""
+    clear_at: Literal["next_user_message", "never"] = "never"
+
+
+_Message = Annotated[UserMessage | AssistantMessage | SystemMessage, Field(discriminator="role")]
+
+
+class CustomTool(Cacheable):
+    """A tool that the client defines and runs."""
+
+    type: Literal["custom"] = "custom"
+    name: _Name
+    description: str = ""
+    input_schema: dict[str, Any]
+    input_examples: Items[dict[str, Any]] = Field(default_factory=list)
+    strict: bool = False
+    eager_input_streaming: Metadata = None
+    allowed_callers: Annotated[Any, unsupported("only the model can call tools", [], ["direct"])] = None
+
+
+class ToolChoiceConfig(Body):
+    type: Literal["auto", "any", "tool", "none"]
+    name: _Name = ""
+    disable_parallel_tool_use: bool = False
+
+    @model_validator(mode="after")
+    def _check_name(self) -> Self:
+        if self.type == "tool" and not self.name:
+            raise invalid("give the name of the tool to call", "name")
+        return self
+
+    @property
+    def choice(self) -> ToolChoice:
+        if self.type == "tool":
+            return NamedTool(self.name)
+        return "required" if self.type == "any" else self.type
+
+
+class ThinkingConfig(Body):
+    type: Literal["enabled", "adaptive", "between_tools", "disabled"]
+    display: Literal["summarized", "omitted", "updates", "titles"] = "summarized"
+
+
+class OutputFormat(Body):
+    type: Literal["json_schema"]
+    json_schema: dict[str, Any] = Field(alias="schema")
+
+
+class OutputConfig(Body):
+    effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
+    format: OutputFormat | None = None
+
+
+class ClearThinking(Body):
+    """Accepted because the chat template already decides how much earlier reasoning the model sees."""
+
+    type: Literal["clear_thinking_20251015"]
+
+
+class ContextManagement(Body):
+    edits: Items[Annotated[ClearThinking, only_types("clear_thinking_20251015")]] = Field(default_factory=list)
+
+
+class PromptBody(Cacheable):
+    """The body of POST /v1/messages/count_tokens."""
+
+    model: _Name
+    messages: Annotated[Items[_Message], Field(min_length=1)]
+    system: TextContent = ""
+    tools: Items[Annotated[CustomTool, only_types("custom")]] = Field(default_factory=list)
+    tool_choice: ToolChoiceConfig = ToolChoiceConfig(type="auto")
+    thinking: ThinkingConfig | None = None
+    output_config: OutputConfig = OutputConfig()
+    output_format: OutputFormat | None = None
+    """The earlier name of `output_config.format`."""
+    context_management: ContextManagement | None = None
+    chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
+
+    speed: Metadata = None
+    mcp_servers: Annotated[Any, unsupported("the client must run its own tools", [])] = None
+
+
+class MessagesBody(PromptBody):
+    """The body of POST /v1/messages."""
+
+    max_tokens: Annotated[int, Field(ge=0)]
+    stream: bool = False
+    stop_sequences: Items[_StopSequence] = Field(default_factory=list, max_length=MAX_STOP_STRINGS)
+    temperature: Annotated[float, Field(ge=0, le=2)] | None = None
+    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
+    top_k: Annotated[int, Field(ge=-1)] | None = None
+
+    metadata: Metadata = None
+    service_tier: Metadata = None
+    billing_policy: Metadata = None
+    # These apply only after a refusal by a safety classifier, and Segue has none.
+    fallbacks: Metadata = None
+    fallback_credit_token: Metadata = None
+
+    container: Annotated[Any, unsupported("there is no code execution")] = None
+    compaction: Annotated[Any, unsupported("the client must compact its own conversation")] = None
+    resumption: Annotated[Any, unsupported("a prefill continues an answer instead", {"type": "disabled"})] = None
+    thread: Annotated[Any, unsupported("only /v1/responses stores conversations")] = None
+    cache_salt: Annotated[Any, unsupported("caches are isolated by tenant")] = None

@@ -1,0 +1,101 @@
+"""The routes of the Messages API, their handlers and their error format."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from segue_ingress.anthropic.conversation import to_conversation
+from segue_ingress.anthropic.reply import Reply
+from segue_ingress.anthropic.request_fields import MessagesBody, PromptBody
+from segue_ingress.errors import ApiError
+from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
+from segue_ingress.http.routes import Route
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.events import Event, Json
+from segue_ingress.inference.generation import prepare
+from segue_ingress.inference.prompts import tokenize_input
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.tools.constraints import JsonSchema
+
+_ERROR_TYPES = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    408: "timeout_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    503: "overloaded_error",
+    504: "timeout_error",
+}
+
+
+async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate the assistant's next message, in Anthropic's format."""
+    exchange.response.headers["request-id"] = exchange.request_id
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(MessagesBody)
+    generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)))
+    reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
+
+    async def on_event(_choice: int, event: Event) -> None:
+        for stream_event in reply.feed(event):
+            if body.stream:
+                await exchange.response.send_event(stream_event, stream_event["type"])
+
+    await generation.run(reply.message["id"], on_event, stream=bool(body.stream))
+    if not body.stream:
+        return JsonResponse(reply.message)
+    await exchange.response.end_stream()
+    return None
+
+
+async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Count the prompt tokens of a request to /v1/messages."""
+    exchange.response.headers["request-id"] = exchange.request_id
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(PromptBody)
+    model = await api.find_model(body.model)
+    conversation = await exchange.offload(partial(to_conversation, body))
+    request = InferenceRequest(model=body.model, input=conversation)
+    (prompt,) = await exchange.run_while_connected(
+        tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
+    )
+    return JsonResponse({"input_tokens": len(prompt.ids)})
+
+
+def _to_request(body: MessagesBody) -> InferenceRequest:
+    output_format = body.output_config.format or body.output_format
+    return InferenceRequest(
+        model=body.model,
+        input=to_conversation(body),
+        temperature=body.temperature,
+        top_p=body.top_p,
+        top_k=body.top_k,
+        # In this API, a limit beyond the context is not an error. Only a default limit shrinks to fit.
+        max_tokens=None if body.max_tokens else 0,
+        default_max_tokens=body.max_tokens,
+        stop=body.stop_sequences,
+        constraint=JsonSchema(output_format.json_schema, strict=True) if output_format else None,
+        constraint_param="output_config.format" if body.output_config.format else "output_format",
+        tool_choice=body.tool_choice.choice,
+        parallel_tool_calls=not body.tool_choice.disable_parallel_tool_use,
+    )
+
+
+def _error_body(error: ApiError) -> Json:
+    kind = _ERROR_TYPES.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
+    # Clients look for Anthropic's wording to decide when to compact a conversation.
+    prefix = "The prompt is too long. " if error.code == "context_length_exceeded" else ""
+    field = f" (parameter '{error.param}')" if error.param and error.param not in error.message else ""
+    body: Json = {"type": kind, "message": prefix + error.message + field}
+    if error.param == "thread":
+        # The SDK's tool runner asks for a thread by default. On this code, it sends the whole history instead.
+        body["details"] = {"error_code": "thread_unsupported_request"}
+    return {"type": "error", "error": body}
+
+
+_ERRORS = ErrorFormat(_error_body, event_name="error")
+ROUTES = [
+    Route("POST", "/v1/messages", create_message, MessagesBody, _ERRORS),
+    Route("POST", "/v1/messages/count_tokens", count_tokens, PromptBody, _ERRORS),
+]

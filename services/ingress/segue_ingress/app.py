@@ -1,0 +1,87 @@
+"""The ingress's URL routing table, with its health probes and self-description."""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from importlib.metadata import version
+
+from starlette import responses, routing
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import Request
+
+from segue_ingress.anthropic.routes import ROUTES as ANTHROPIC_ROUTES
+from segue_ingress.errors import ApiError
+from segue_ingress.http.endpoint import Endpoint, Exchange, JsonResponse, new_request_id
+from segue_ingress.http.routes import Route, openapi_document
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.limits import offload
+from segue_ingress.openai.routes import ROUTES as OPENAI_ROUTES
+from segue_ingress.responses.routes import ROUTES as RESPONSES_ROUTES
+
+_VERSION = version("segue")
+
+
+def build_app(api: ApiContext) -> Starlette:
+    """Build the ASGI application."""
+    app = Starlette(exception_handlers={HTTPException: _unknown_route})
+    for route in _routes():
+        endpoint = Endpoint(api, route.template, partial(route.handler, api), route.errors)
+        app.routes.append(routing.Route(route.path, endpoint, methods=[route.method]))
+    if origins := api.settings.cors_origins:
+        app.add_middleware(
+            CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"], expose_headers=["*"]
+        )
+    return app
+
+
+def _routes() -> list[Route[ApiContext]]:
+    return [
+        *OPENAI_ROUTES,
+        *RESPONSES_ROUTES,
+        *ANTHROPIC_ROUTES,
+        Route("GET", "/healthz", _healthz),
+        Route("GET", "/readyz", _readyz),
+        Route("GET", "/health", _readyz),  # vLLM's name
+        Route("GET", "/version", _version),
+        Route("GET", "/openapi.json", _openapi),
+    ]
+
+
+async def _version(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    """Report Segue's version."""
+    return JsonResponse({"version": _VERSION})
+
+
+async def _openapi(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    """Describe this API."""
+    return JsonResponse(await offload(_openapi_document))
+
+
+@cache
+def _openapi_document() -> object:
+    return openapi_document(_routes(), _VERSION)
+
+
+async def _healthz(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    """Serve the liveness probe, which succeeds as long as the event loop runs."""
+    return JsonResponse({"status": "ok"})
+
+
+async def _readyz(api: ApiContext, _exchange: Exchange) -> JsonResponse:
+    """Serve the readiness probe, which succeeds while a router is connected and a model is served."""
+    if api.not_ready_reason:
+        return JsonResponse({"status": "not ready", "reason": api.not_ready_reason}, 503)
+    return JsonResponse({"status": "ready"})
+
+
+async def _unknown_route(request: Request, exception: Exception) -> responses.Response:
+    """Give Starlette's 404 and 405 responses the OpenAI error format."""
+    assert isinstance(exception, HTTPException)
+    message = f"{request.method} {request.url.path} is not served here. GET /openapi.json lists the routes."
+    if exception.status_code == 404:
+        message += " The base URL ends in /v1 for OpenAI's clients, but not for Anthropic's."
+    error = ApiError(exception.status_code, message, code="unknown_url")
+    headers = {**(exception.headers or {}), "x-request-id": new_request_id()}
+    return responses.JSONResponse(error.body(), error.status, headers)

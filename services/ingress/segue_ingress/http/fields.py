@@ -1,0 +1,173 @@
+"""Parse JSON request bodies under the rule that all APIs share (docs/api.md, "The rule for fields").
+
+- Null is the same as an omitted field.
+- A field that cannot change the output is declared as `Metadata` and accepted.
+- A known feature that Segue lacks is declared with `unsupported`. Its neutral values pass and any other gets a 400.
+- A field that is not declared is ignored, and `ignored_fields` names it for a response header.
+
+Declare lists as `Items[T]`, and raise `invalid` or `refusal` in validators.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterator
+from itertools import islice
+from typing import Annotated, Any, TypeVar
+from urllib.parse import quote
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema, model_validator
+from pydantic_core import ErrorDetails, PydanticCustomError, from_json
+
+from segue_ingress.errors import ApiError, abbreviate, bad_request
+
+T = TypeVar("T")
+BodyT = TypeVar("BodyT", bound="Body")
+
+IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
+_MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
+_MAX_IGNORED_FIELD_CHARACTERS = 80
+
+Items = Annotated[list[T], Field(fail_fast=True)]
+"""A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""
+Metadata = Annotated[Any, Field(description="Accepted, and without effect on the output.")]
+
+
+class Body(BaseModel):
+    """An immutable JSON object in a request. Types are strict: "1" and true are not numbers, and NaN is refused."""
+
+    model_config = ConfigDict(extra="allow", frozen=True, strict=True, allow_inf_nan=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_nulls(cls, data: object) -> object:
+        if not isinstance(data, dict) or None not in data.values():
+            return data
+        known = {field.alias or name for name, field in cls.model_fields.items()}
+        return {key: value for key, value in data.items() if value is not None or key not in known}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _convert_whole_numbers(cls, data: object) -> object:
+        """Let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such values."""
+        if not isinstance(data, dict):
+            return data
+        whole = {key: int(value) for key, value in data.items() if isinstance(value, float) and value.is_integer()}
+        return data | whole if whole else data
+
+
+def invalid(reason: str, field: str = "") -> PydanticCustomError:
+    """Return the error for a validator to raise on a bad value. A model validator names the `field` at fault."""
+    return PydanticCustomError("invalid_value", "{reason}", {"field": field, "reason": reason})
+
+
+def refusal(reason: str, field: str = "") -> PydanticCustomError:
+    """Like `invalid`, for a valid request for a feature that Segue lacks."""
+    return PydanticCustomError("unsupported", "{reason}", {"field": field, "reason": reason})
+
+
+def unsupported(reason: str, *neutral: object) -> BeforeValidator:
+    """Refuse every value but null and `neutral`: `suffix: Annotated[Any, unsupported("why", "")] = None`."""
+
+    def check(value: object) -> object:
+        if value not in neutral:
+            raise refusal(f"{reason}; leave it out")
+        return value
+
+    documented = WithJsonSchema({"enum": [None, *neutral], "description": f"Not supported: {reason}."})
+    return BeforeValidator(check, json_schema_input_type=Annotated[Any, documented])
+
+
+def only_types(*supported: str) -> BeforeValidator:
+    """Refuse an object with another `type`, such as an image: `Annotated[Part, only_types("text")]`."""
+
+    def check(value: object) -> object:
+        kind = value.get("type") if isinstance(value, dict) else None
+        if isinstance(kind, str) and kind not in supported:
+            raise refusal(f"the type '{abbreviate(kind)}' is not supported; use {' or '.join(supported)}", "type")
+        return value
+
+    return BeforeValidator(check)
+
+
+def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
+    """Parse `raw` and validate it against `schema`.
+
+    Raises:
+        ApiError: 400 for invalid JSON or a missing, invalid or unsupported field, which the error names.
+    """
+    try:
+        # Unlike json.loads, this rejects deep nesting, lone surrogates and UTF-16, which json_limits cannot measure.
+        content = from_json(raw.removeprefix(codecs.BOM_UTF8), cache_strings=False)
+    except ValueError as error:
+        raise bad_request(f"The body is not valid JSON: {error}.", code="invalid_json") from None
+    if not isinstance(content, dict):
+        raise bad_request("The body is not a JSON object.", code="invalid_json")
+    try:
+        return schema.model_validate(content)
+    except ValidationError as error:
+        raise _to_api_error(error, content) from None
+
+
+def ignored_fields(body: Body) -> str:
+    """Return the paths of the body's unknown fields as a header value, such as `colour, messages[].mood`."""
+    paths = dict.fromkeys(_unknown_paths(body, ""))
+    names = [quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS] for path in islice(paths, _MAX_IGNORED_FIELDS)]
+    return ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
+
+
+def _unknown_paths(body: Body, prefix: str) -> Iterator[str]:
+    for key in body.model_extra or ():
+        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS]
+    for name, value in vars(body).items():
+        if isinstance(value, Body):
+            yield from _unknown_paths(value, f"{prefix}{name}.")
+        elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
+            for item in value:
+                if isinstance(item, Body):
+                    yield from _unknown_paths(item, f"{prefix}{name}[].")
+
+
+def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
+    """Describe the first refusal or, if there is none, the first other problem."""
+    problems = [(_json_path(item, content), item) for item in error.errors(include_url=False, include_input=False)]
+    for path, problem in problems:
+        if problem["type"] == "unsupported":
+            return bad_request(f"Unsupported parameter '{path}': {problem['msg']}.", path, "unsupported_parameter")
+    # A union has one problem per alternative. The one that got deepest into the value is the one that was meant.
+    path, first = problems[0]
+    for other_path, problem in problems:
+        if other_path.startswith((f"{path}.", f"{path}[")):
+            path, first = other_path, problem
+    if first["type"] == "missing":
+        return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
+    at_path = [problem for other, problem in problems if other == path]
+    of_right_type = [problem for problem in at_path if not problem["type"].endswith("_type")]
+    reasons = sorted({_reason(problem) for problem in of_right_type or at_path})
+    return bad_request(f"Invalid '{path or 'body'}': {'; or '.join(reasons)}.", path or None, "invalid_value")
+
+
+def _reason(problem: ErrorDetails) -> str:
+    if problem["type"] == "model_type":  # pydantic's message names a class that the client does not know.
+        return "Input should be an object"
+    return problem["msg"].removeprefix("Value error, ")
+
+
+def _json_path(problem: ErrorDetails, content: object) -> str:
+    """Convert a pydantic error's location to a path such as `messages[0].content`.
+
+    Locations also contain the labels of union alternatives. These are dropped by keeping only the steps that exist in
+    `content`, plus the last step if it names a missing field.
+    """
+    path, value, location = "", content, problem["loc"]
+    for index, step in enumerate(location):
+        is_missing_field = problem["type"] == "missing" and index == len(location) - 1
+        if isinstance(step, int) and isinstance(value, list):
+            path += f"[{step}]"
+            value = value[step] if step < len(value) else None
+        elif isinstance(step, str) and isinstance(value, dict) and (step in value or is_missing_field):
+            path += f".{abbreviate(step)}"
+            value = value.get(step)
+    if field := problem.get("ctx", {}).get("field"):
+        path += f".{field}"
+    return path.removeprefix(".")

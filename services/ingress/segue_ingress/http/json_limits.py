@@ -1,0 +1,53 @@
+"""Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed."""
+
+from __future__ import annotations
+
+import codecs
+
+from segue_ingress.errors import ApiError, bad_request
+from segue_ingress.limits import BYTES_PER_TOKEN
+
+MAX_NODES = 1 << 16
+"""Maximum number of strings (keys included), arrays and objects. A plain chat message has five."""
+MAX_VALUES = (1 << 20) + MAX_NODES
+"""Maximum number of values of any type, enough for the token ids of a context of 1 Mi tokens."""
+
+_MAX_DIGITS = 100
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
+_BYTES_PER_NODE = 256
+_TEXT_COPIES = 3  # parsed, joined from content parts, rendered by the chat template
+
+
+def estimate_memory(raw: bytes) -> int:
+    """Return the bytes that a request keeps once this body is parsed, apart from the token ids of its text.
+
+    The body need not be valid: the counts hold up to the first syntax error, where the parser stops.
+
+    Raises:
+        ApiError: 413 for too many values, 400 for an overlong number or a body that is not an object.
+    """
+    if not raw.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{"):
+        raise bad_request("The body is not a JSON object in UTF-8.", code="invalid_json")
+    # Without these two escapes, every quote opens or closes a string.
+    unescaped = raw.replace(b"\\\\", b"__").replace(b'\\"', b"__")
+    strings = unescaped.count(b'"') // 2
+    _check_count(strings, MAX_NODES, "keys and strings")
+    structure = b"".join(unescaped.split(b'"')[::2])
+    nodes = strings + structure.count(b"[") + structure.count(b"{")
+    _check_count(nodes, MAX_NODES, "strings, arrays and objects")
+    values = structure.count(b",") + 1
+    _check_count(values, MAX_VALUES, "values")
+    if b"0" * (_MAX_DIGITS + 1) in structure.translate(_DIGITS_TO_ZERO):
+        raise bad_request(f"The body has a number of more than {_MAX_DIGITS} digits: shorten it.", code="invalid_json")
+    # One emoji makes Python store a whole string with four bytes per character.
+    width = 1 if raw.isascii() and b"\\u" not in unescaped else 4
+    return (len(raw) - len(structure)) * width * _TEXT_COPIES + nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN
+
+
+def _check_count(count: int, limit: int, kind: str) -> None:
+    if count > limit:
+        raise ApiError(
+            413,
+            f"The body has {count} JSON {kind}; the limit is {limit}. Send fewer messages, content parts or token ids.",
+            code="body_too_large",
+        )

@@ -1,0 +1,110 @@
+"""Run uvicorn as a task on the service's event loop, with bounded socket buffers and connection counts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Iterator
+from functools import partial
+from typing import cast
+
+import uvicorn
+from starlette.types import ASGIApp
+
+from segue.service.errors import StartError
+from segue_ingress.http.connection import BoundedProtocol
+
+_BACKLOG = 2_048
+_SEND_BUFFER_BYTES = 256 << 10
+_RECEIVE_BUFFER_BYTES = 64 << 10
+_SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
+_KEEP_ALIVE_S = 75
+_START_TIMEOUT_S = 10.0
+
+
+class _Server(uvicorn.Server):
+    """A uvicorn server that reports when it has started and installs no signal handlers."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.accepting = asyncio.Event()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        self.accepting.set()
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave SIGTERM and SIGINT to `segue.service.lifecycle`."""
+        yield
+
+
+class HttpServer:
+    """Serve an ASGI application on one listening socket."""
+
+    def __init__(self, app: ASGIApp, listen: str, max_requests: int) -> None:
+        """Bind to `listen` (HOST:PORT) now, so that a port conflict fails the start.
+
+        Raises:
+            StartError: If the address cannot be bound.
+        """
+        host, _, port = listen.rpartition(":")
+        host = host.strip("[]")
+        try:
+            self._socket = socket.create_server(
+                (host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=_BACKLOG
+            )
+        except OSError as error:
+            raise StartError(
+                f"cannot listen on {listen} ({error.strerror})",
+                remedy="stop the process that uses the port, or choose another with the setting `listen`",
+            ) from None
+        # Connections inherit these sizes. By default the kernel would buffer megabytes for each slow reader.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+        self.port = int(self._socket.getsockname()[1])
+        self.target = f"{listen.rpartition(':')[0]}:{self.port}"
+        protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS)
+        self._server = _Server(
+            uvicorn.Config(
+                app,
+                http=cast("type[asyncio.Protocol]", protocol),
+                ws="none",
+                loop="none",
+                lifespan="off",
+                log_config=None,
+                access_log=False,
+                server_header=False,
+                proxy_headers=False,
+                timeout_keep_alive=_KEEP_ALIVE_S,
+                backlog=_BACKLOG,
+            )
+        )
+        self._stopped = asyncio.Event()
+
+    async def run(self) -> None:
+        """Serve requests until `stop` is called."""
+        try:
+            await self._server.serve(sockets=[self._socket])
+        finally:
+            self._stopped.set()
+
+    async def wait_started(self) -> None:
+        """Wait until the server accepts connections."""
+        async with asyncio.timeout(_START_TIMEOUT_S):
+            await self._server.accepting.wait()
+
+    def stop(self) -> None:
+        """Stop accepting connections. `run` returns once the running requests have finished."""
+        self._server.should_exit = True
+
+    async def wait_stopped(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for `run` to return, and report whether it did."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._stopped.wait()
+        except TimeoutError:
+            return False
+        return True

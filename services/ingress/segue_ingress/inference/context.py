@@ -1,0 +1,50 @@
+"""The process-wide dependencies of the API's request handlers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue_ingress.errors import bad_request
+from segue_ingress.http.endpoint import Exchange, HttpContext
+from segue_ingress.tenants import Tenant, Tenants
+from segue_ingress.text.token_cache import TokenCache
+from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.upstream.model_directory import ModelDirectory, ServedModel
+from segue_ingress.upstream.response_store import ResponseStoreClient
+from segue_ingress.upstream.router_client import RouterClient
+
+
+@dataclass(kw_only=True)
+class ApiContext(HttpContext):
+    """Built once at startup and passed to every handler as its first argument."""
+
+    directory: ModelDirectory
+    router_client: RouterClient
+    response_store: ResponseStoreClient
+    token_cache: TokenCache
+    grammars: GrammarCompiler
+    tenants: Tenants
+    not_ready_reason: str | None = "starting"
+    """The reason that `/readyz` reports, or None while the ingress is ready."""
+
+    async def find_model(self, name: str | None) -> ServedModel:
+        """Return the named model. As in vLLM, a request may leave the name out if only one model is served.
+
+        Raises:
+            ApiError: 404 if the model is not served, 400 if the name is needed.
+        """
+        if name:
+            return await self.directory.find(name)
+        models = self.directory.list_models()
+        if len(models) != 1:
+            raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
+        return models[0]
+
+    def authenticate(self, exchange: Exchange) -> Tenant:
+        """Return the tenant that owns the request's API key.
+
+        Raises:
+            ApiError: 401 if keys are configured and this one is missing or unknown.
+        """
+        headers = exchange.request.headers
+        return self.tenants.authenticate(headers.get("authorization"), headers.get("x-api-key"))

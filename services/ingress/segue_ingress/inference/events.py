@@ -1,0 +1,94 @@
+"""The output of a generation, independent of the API that reports it.
+
+Each choice produces `Started`, then any of the other events, then `Finished`. The events of different choices
+interleave. `Finished` holds the sum of the events before it, and is all that a non-streamed response needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from segue_ingress.text.messages import Message, TurnTokens
+from segue_ingress.tools.deltas import Delta as Delta
+from segue_ingress.tools.deltas import ReasoningDelta as ReasoningDelta
+from segue_ingress.tools.deltas import TextDelta as TextDelta
+from segue_ingress.tools.deltas import ToolCallArguments as ToolCallArguments
+from segue_ingress.tools.deltas import ToolCallStart as ToolCallStart
+
+Json = dict[str, Any]
+FinishReason = Literal["stop", "length", "tool_calls"]
+
+
+@dataclass(frozen=True, slots=True)
+class Logprob:
+    """A token with its bytes and natural log probability, and the most likely tokens at its position."""
+
+    id: int
+    data: bytes
+    logprob: float
+    top: Sequence[Logprob] = ()
+
+    @property
+    def text(self) -> str:
+        """The token's text, in which a part of a character appears as U+FFFD."""
+        return self.data.decode(errors="replace")
+
+
+@dataclass(frozen=True)
+class Started:
+    """A worker has produced the first token. A stream opens here, so that earlier errors keep their HTTP status."""
+
+    prompt_tokens: int
+    cached_tokens: int
+    prompt_logprobs: Sequence[Logprob] = ()
+    """If requested, one entry for each prompt token but the first."""
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """New tokens, with their log probabilities if requested. Their text follows as soon as it is certain."""
+
+    ids: Sequence[int]
+    logprobs: Sequence[Logprob] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Finished:
+    """A complete choice.
+
+    Attributes:
+        message: The assistant's content, reasoning and tool calls.
+        finish_reason: Why generation ended. A tool call that was cut short gives "length".
+        stop_reason: The client's stop string or stop token id that ended it, if any.
+        token_ids: The generated tokens, up to and including the one that triggered a stop.
+        logprobs: One entry per generated token, if requested.
+        prompt_logprobs: As in `Started`.
+        prompt_tokens: The length of the prompt.
+        cached_tokens: Prompt tokens whose KV cache was reused.
+        reasoning_tokens: The generated tokens that were spent on reasoning.
+        details: The response's `segue` object.
+        turn_tokens: The ids with which a chat's next turn should begin, if the template allows that.
+    """
+
+    message: Message
+    finish_reason: FinishReason
+    stop_reason: str | int | None
+    token_ids: Sequence[int]
+    logprobs: Sequence[Logprob]
+    prompt_logprobs: Sequence[Logprob]
+    prompt_tokens: int
+    cached_tokens: int
+    reasoning_tokens: int
+    details: Json
+    turn_tokens: TurnTokens | None
+
+    @property
+    def completion_tokens(self) -> int:
+        return len(self.token_ids)
+
+
+Event = Started | Tokens | Delta | Finished
+EventCallback = Callable[[int, Event], Awaitable[None]]
+"""Receives a choice's index and its next event. Calls never overlap, and an exception cancels the generation."""

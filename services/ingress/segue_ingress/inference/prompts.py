@@ -1,0 +1,93 @@
+"""Tokenize a request's input within the limits of the model's context and the ingress's memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from segue_ingress.errors import bad_request
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.limits import PromptMeter, Reservation, check_context
+from segue_ingress.tenants import Tenant
+from segue_ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
+from segue_ingress.text.chat_template import TemplateRenderError
+from segue_ingress.text.messages import Conversation
+from segue_ingress.text.token_cache import CacheScope
+from segue_ingress.upstream.model_directory import ServedModel
+
+MAX_TOKENIZED = 1 << 20
+"""The most tokens of a prompt that is only counted, decoded or about to be truncated."""
+
+
+@dataclass(frozen=True)
+class Prompt:
+    """The token ids that a worker receives, and the chat that they came from, if any."""
+
+    ids: list[int]
+    chat: ChatPrompt | None = None
+
+    @property
+    def spliced_tokens(self) -> int:
+        """Leading ids that came from an earlier turn instead of the tokenizer."""
+        return self.chat.spliced_tokens if self.chat else 0
+
+
+async def tokenize_input(
+    api: ApiContext,
+    memory: Reservation,
+    tenant: Tenant,
+    model: ServedModel,
+    request: InferenceRequest,
+    *,
+    must_fit: bool = True,
+) -> list[Prompt]:
+    """Return the request's prompts. A chat has exactly one.
+
+    Without `must_fit` they may exceed the context, because clients count tokens to find out how much to cut.
+
+    Raises:
+        ApiError: 400 if the template rejects the chat, an id is unknown or a prompt exceeds the context; 413 or 429
+            for lack of memory.
+    """
+    param, tokenizer = request.input_param, model.tokenizer
+    limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
+    if isinstance(request.input, Conversation):
+        scope, meter = CacheScope(tenant.id, model.name), PromptMeter(limit, param, memory)
+        try:
+            chat = await build_chat_prompt(tokenizer, api.token_cache, scope, request.input, meter)
+        except (NoChatTemplateError, TemplateRenderError) as error:
+            raise bad_request(f"Invalid '{param}': {error}.", param, "invalid_value") from None
+        ids = await tokenizer.encode_prompt("") + chat.ids if request.add_special_tokens else chat.ids
+        return [Prompt(_truncate(ids, request, model.max_context), chat)]
+
+    encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
+    prompts: list[Prompt] = []
+    for prompt in request.input:
+        if prompts:
+            await asyncio.sleep(0)  # Short prompts are tokenized on the event loop, so yield to other streams.
+        if isinstance(prompt, str):
+            ids = await encode(prompt, PromptMeter(limit, param, memory))
+        else:
+            ids = prompt
+            check_context(len(ids), limit, param)
+            check_token_ids(ids, model, param)
+        prompts.append(Prompt(_truncate(ids, request, model.max_context)))
+    return prompts
+
+
+def check_token_ids(ids: Iterable[int], model: ServedModel, param: str) -> None:
+    """Raise ApiError (400) if an id in the request field `param` is beyond the model's vocabulary."""
+    if (highest := max(ids, default=0)) >= model.vocab_size:
+        message = f"Invalid '{param}': token id {highest} is not below the vocabulary's {model.vocab_size}."
+        raise bad_request(message, param, "invalid_value")
+
+
+def _truncate(ids: list[int], request: InferenceRequest, max_context: int) -> list[int]:
+    keep = request.truncate_prompt_tokens
+    if keep == -1:
+        keep = max(1, max_context - (request.max_tokens or request.default_max_tokens or 1))
+    if keep is None or len(ids) <= keep:
+        return ids
+    return ids[len(ids) - keep :] if request.truncation_side == "left" else ids[:keep]

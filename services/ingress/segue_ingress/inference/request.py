@@ -1,0 +1,79 @@
+"""A request for text generation, independent of the API that it came through."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from segue_ingress.text.messages import Conversation
+from segue_ingress.tools.constraints import Constraint, ToolChoice
+
+MAX_CHOICES = 128
+MAX_TOP_LOGPROBS = 20
+MAX_STOP_STRINGS = 32
+MAX_STOP_CHARACTERS = 1_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class InferenceRequest:
+    """What to generate. Fields have vLLM's names and meanings, and None selects the model's default.
+
+    The adapter checks fixed ranges. `generation.prepare` checks whatever depends on the model.
+    """
+
+    model: str | None
+    """None selects the only served model."""
+    input: Conversation | Sequence[str | list[int]]
+    """A chat, or a batch of prompts that are text or token ids."""
+    add_special_tokens: bool | None = None
+    """Whether to start with the model's BOS token. By default a text prompt does, and a chat follows its template."""
+    truncate_prompt_tokens: int | None = None
+    """The most prompt tokens to keep; -1 keeps as many as fit."""
+    truncation_side: Literal["left", "right"] = "left"
+
+    n: int = 1
+    """Choices per prompt. Choice `i` of prompt `p` has the index `p * n + i`."""
+    temperature: float | None = None
+    top_p: float | None = None
+    top_k: int | None = None
+    min_p: float | None = None
+    repetition_penalty: float | None = None
+    presence_penalty: float | None = None
+    frequency_penalty: float | None = None
+    logit_bias: Mapping[int, float] = field(default_factory=dict)
+    seed: int | None = None
+    priority: int = 0
+    """Among a tenant's queued requests, lower values are served first."""
+
+    max_tokens: int | None = None
+    """0 only reads the prompt."""
+    default_max_tokens: int | None = None
+    """The API's own limit if `max_tokens` is None. Unlike that, it shrinks to fit the context."""
+    min_tokens: int = 0
+    stop: Sequence[str] = ()
+    stop_token_ids: Sequence[int] = ()
+    ignore_eos: bool = False
+
+    constraint: Constraint | None = None
+    tool_choice: ToolChoice = "auto"
+    parallel_tool_calls: bool = True
+    allowed_tools: Sequence[str] | None = None
+    """The names of the tools that may be called, if not all. The prompt still shows every tool."""
+
+    logprobs: int | None = None
+    """Report each generated token's log probability, with this many of the most likely tokens."""
+    prompt_logprobs: int | None = None
+    """The same for the prompt's tokens."""
+    include_stop_str_in_output: bool = False
+    skip_special_tokens: bool = True
+
+    # The API's names for these fields, for errors.
+    input_param: str = "messages"
+    max_tokens_param: str = "max_tokens"
+    constraint_param: str = "response_format"
+
+
+def reasoning_variables(effort: str | None) -> dict[str, object]:
+    """Return the chat template variables that select a reasoning effort, as vLLM sets them."""
+    return {} if effort is None else {"reasoning_effort": effort, "enable_thinking": effort != "none"}

@@ -1,0 +1,98 @@
+"""Convert an `InferenceRequest` to the `GenerationRequest` that routers and workers receive, applying the defaults."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
+from segue_ingress.errors import bad_request, context_exceeded
+from segue_ingress.inference.prompts import check_token_ids
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.settings import IngressSettings
+from segue_ingress.tenants import Tenant
+from segue_ingress.text.messages import Conversation
+from segue_ingress.upstream.model_directory import ServedModel
+
+# In the API, top_p = 0 keeps only the most likely token. In the proto, 0 disables the filter.
+_MIN_TOP_P = 1e-6
+_MAX_INT32 = 2**31 - 1
+
+
+def build_router_request(
+    request: InferenceRequest,
+    prompt_ids: Sequence[int],
+    grammar: str,
+    model: ServedModel,
+    tenant: Tenant,
+    settings: IngressSettings,
+) -> GenerationRequest:
+    """Build what all choices of one prompt share, which is everything but `request_id` and `choice_index`.
+
+    Raises:
+        ApiError: 400 if the prompt is empty, a token id is unknown, or the output does not fit in the context.
+    """
+    if not prompt_ids:
+        raise bad_request("The prompt is empty.", request.input_param, "invalid_value")
+    check_token_ids(request.logit_bias, model, "logit_bias")
+    check_token_ids(request.stop_token_ids, model, "stop_token_ids")
+    return GenerationRequest(
+        tenant=tenant.id,
+        tenant_salt=tenant.salt,
+        model=model.name,
+        tokens=prompt_ids,
+        output_start=len(prompt_ids),
+        max_new_tokens=_max_new_tokens(request, len(prompt_ids), model),
+        sampling=_sampling(request, grammar, model),
+        stop_token_ids=_stop_token_ids(request, grammar, model),
+        deadline_ms=int(settings.request_deadline_s * 1_000),
+        priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
+    )
+
+
+def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:
+    def value(name: str, neutral: float) -> float:
+        requested: float | None = getattr(request, name)
+        return model.tokenizer.sampling_defaults.get(name, neutral) if requested is None else requested
+
+    top_k = int(value("top_k", 0))
+    return Sampling(
+        temperature=value("temperature", 1),
+        top_p=max(value("top_p", 1), _MIN_TOP_P),
+        top_k=top_k if 0 < top_k < model.vocab_size else 0,
+        min_p=value("min_p", 0),
+        repetition_penalty=value("repetition_penalty", 1),
+        presence_penalty=value("presence_penalty", 0),
+        frequency_penalty=value("frequency_penalty", 0),
+        logit_bias=request.logit_bias,
+        logprobs=0 if request.logprobs is None else request.logprobs + 1,
+        prompt_logprobs=0 if request.prompt_logprobs is None else request.prompt_logprobs + 1,
+        grammar=grammar,
+        min_tokens=request.min_tokens,
+        # The seed is chosen here so that a stream resumed on another worker samples the same tokens.
+        seed=secrets.randbits(64) if request.seed is None else request.seed & 0xFFFF_FFFF_FFFF_FFFF,
+    )
+
+
+def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel) -> list[int]:
+    # Once a grammar is complete, a stop token is all that may follow.
+    if request.ignore_eos and not grammar:
+        return sorted(request.stop_token_ids)
+    eos = model.tokenizer.chat_stop_ids if isinstance(request.input, Conversation) else model.tokenizer.stop_ids
+    return sorted({*eos, *request.stop_token_ids})
+
+
+def _max_new_tokens(request: InferenceRequest, prompt_tokens: int, model: ServedModel) -> int:
+    """Return the client's output limit, or else the default clipped to the remaining context."""
+    remaining = model.max_context - prompt_tokens
+    limit, param = request.max_tokens, request.max_tokens_param
+    if limit is None:
+        default = request.default_max_tokens or model.tokenizer.sampling_defaults.get("max_new_tokens") or remaining
+        limit, param = min(int(default), remaining), request.input_param
+    limit = max(limit, 1)  # Reading a prompt always yields a token. With `max_tokens` 0 it is dropped.
+    if limit > remaining:
+        raise context_exceeded(model.max_context, prompt_tokens, limit, param)
+    if request.min_tokens > limit:
+        message = f"Invalid 'min_tokens': {request.min_tokens} is more than the output limit of {limit} tokens."
+        raise bad_request(message, "min_tokens", "invalid_value")
+    return limit

@@ -1,0 +1,122 @@
+"""Handler for POST /v1/chat/completions, and the format of its choices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from segue_ingress.http.endpoint import Exchange, JsonResponse
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.events import (
+    Delta,
+    Finished,
+    Json,
+    Logprob,
+    ReasoningDelta,
+    Started,
+    TextDelta,
+    ToolCallArguments,
+    ToolCallStart,
+)
+from segue_ingress.inference.generation import prepare
+from segue_ingress.inference.prompts import Prompt
+from segue_ingress.limits import offload
+from segue_ingress.openai.chat_fields import ChatBody
+from segue_ingress.openai.envelope import (
+    BYTES_PER_ECHOED_CHARACTER,
+    ChunkStream,
+    finish_fields,
+    response_header,
+    usage_fields,
+)
+from segue_ingress.openai.logprobs import chat_logprobs, prompt_logprobs
+from segue_ingress.text.control_tokens import MARK
+
+
+async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate the assistant's next message. Return None if the response was streamed."""
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(ChatBody)
+    request = await exchange.offload(body.to_request)
+    generation = await prepare(api, exchange, tenant, request)
+    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0])
+    if body.echo:
+        exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
+    if body.stream:
+        header = response_header(exchange, generation, "chatcmpl", "chat.completion.chunk")
+        await ChunkStream(exchange, body, header, chat_format).run(generation, prompt_fields)
+        return None
+    header = response_header(exchange, generation, "chatcmpl", "chat.completion")
+    finished = await generation.run(header["id"])
+    choices = await offload(
+        lambda: [chat_format.choice(*item) for item in enumerate(finished)], inline=not body.logprobs
+    )
+    if body.prompt_logprobs is not None:
+        prompt_fields["prompt_logprobs"] = await offload(lambda: prompt_logprobs(finished[0].prompt_logprobs))
+    return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.n), **prompt_fields})
+
+
+def _prompt_fields(body: ChatBody, prompt: Prompt) -> Json:
+    fields: Json = {}
+    if body.return_token_ids:
+        fields["prompt_token_ids"] = prompt.ids
+    if body.return_prompt_text and prompt.chat:
+        fields["prompt_text"] = prompt.chat.text.replace(MARK, "")
+    return fields
+
+
+class _ChatFormat:
+    """A chat's choices, whole or as a `ChunkFormat`. A request with the legacy `functions` gets `function_call`."""
+
+    def __init__(self, body: ChatBody) -> None:
+        self._body = body
+        last = body.messages[-1]
+        self.echo = last.to_message().content if body.echo and last.role == "assistant" else ""
+
+    def choice(self, index: int, finished: Finished) -> Json:
+        reply = finished.message
+        message: Json = {"role": "assistant", "content": self.echo + reply.content, **self._reasoning(reply.reasoning)}
+        if reply.tool_calls:
+            message["content"] = message["content"] or None
+            message |= self._calls([_call(call.id, call.name, call.arguments) for call in reply.tool_calls])
+        logprobs = self.logprobs(index, finished.logprobs) if self._body.logprobs else None
+        choice = {"index": index, "message": message, "logprobs": logprobs, **self._finish_fields(finished)}
+        if self._body.return_token_ids:
+            choice["token_ids"] = finished.token_ids
+        return choice
+
+    async def opening(self, index: int, started: Started) -> Json:
+        return {"delta": {"role": "assistant", "content": self.echo}}
+
+    def delta(self, delta: Delta) -> Json | None:
+        match delta:
+            case TextDelta():
+                fields = {"content": delta.text}
+            case ReasoningDelta():
+                fields = self._reasoning(delta.text)
+            case ToolCallStart():
+                fields = self._calls([{"index": delta.index, **_call(delta.id, delta.name, "")}])
+            case ToolCallArguments():
+                fields = self._calls([{"index": delta.index, "function": {"arguments": delta.text}}])
+        return {"delta": fields} if fields else None
+
+    def closing(self, finished: Finished) -> Json:
+        return {"delta": {}, **self._finish_fields(finished)}
+
+    def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json:
+        return chat_logprobs(tokens, self._body.return_tokens_as_token_ids)
+
+    def _reasoning(self, text: str | None) -> Json:
+        # vLLM renamed this field, and clients read one name or the other.
+        return {"reasoning": text, "reasoning_content": text} if text and self._body.include_reasoning else {}
+
+    def _calls(self, calls: list[Json]) -> Json:
+        return {"function_call": calls[0]["function"]} if self._body.functions else {"tool_calls": calls}
+
+    def _finish_fields(self, finished: Finished) -> Json:
+        if self._body.functions and finished.finish_reason == "tool_calls":
+            return {"finish_reason": "function_call"}
+        return finish_fields(finished)
+
+
+def _call(call_id: str, name: str, arguments: str) -> Json:
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}

@@ -1,0 +1,245 @@
+"""The request fields of a chat: its messages, its tools, and the options of the chat template."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BeforeValidator, Field, model_validator
+
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.inference.request import InferenceRequest, reasoning_variables
+from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
+from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
+from segue_ingress.tools.constraints import NamedTool, ToolChoice
+
+_TEXT_ONLY = "only text is served"
+_ROLES: dict[str, Role] = {
+    "system": "system",
+    "developer": "system",
+    "user": "user",
+    "assistant": "assistant",
+    "tool": "tool",
+    "function": "tool",
+}
+
+
+class ContentPart(Body):
+    type: Literal["text", "refusal", "thinking"]
+    text: str | None = None
+    thinking: str | None = None
+    refusal: str | None = None
+    prompt_cache_breakpoint: Metadata = None
+    cache_control: Metadata = None
+
+    @model_validator(mode="after")
+    def _check_content(self) -> Self:
+        if getattr(self, self.type) is None:
+            raise invalid("a part of this type needs this field", self.type)
+        return self
+
+
+def _standard_part(part: object) -> object:
+    """Accept the Responses API's names for a text part, as vLLM does."""
+    if isinstance(part, dict) and part.get("type") in ("input_text", "output_text"):
+        return part | {"type": "text"}
+    return part
+
+
+_Part = Annotated[ContentPart, only_types("text", "refusal", "thinking"), BeforeValidator(_standard_part)]
+
+
+class FunctionCall(Body):
+    name: str
+    arguments: str | dict[str, Any] = "{}"
+    parsed_arguments: Metadata = None
+
+    def to_call(self, call_id: str) -> ToolCall:
+        text = self.arguments if isinstance(self.arguments, str) else json.dumps(self.arguments, ensure_ascii=False)
+        return ToolCall(call_id, self.name, text)
+
+
+class MessageToolCall(Body):
+    id: str
+    type: Literal["function"] = "function"
+    function: FunctionCall
+    index: Metadata = None
+
+
+class ChatMessage(Body):
+    """A message. It may have any field of a response's message, because clients send those back unchanged."""
+
+    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    content: str | Items[str | _Part] | None = None
+    name: str | None = None
+    refusal: str | None = None
+    reasoning: str | None = None
+    reasoning_content: str | None = None
+    tool_calls: Items[Annotated[MessageToolCall, only_types("function")]] | None = None
+    tool_call_id: str | None = None
+    function_call: FunctionCall | None = None
+    annotations: Metadata = None
+    parsed: Metadata = None
+    audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
+
+    @model_validator(mode="after")
+    def _check_role(self) -> Self:
+        if self.content in (None, []) and _ROLES[self.role] in ("system", "user"):
+            raise invalid(f"a {self.role} message needs content", "content")
+        if (self.tool_calls or self.function_call) and self.role != "assistant":
+            raise invalid("only an assistant message can call tools", "role")
+        return self
+
+    def to_message(self) -> Message:
+        content, thinking = self.content, ""
+        if isinstance(content, list):
+            parts = [
+                ("text", part) if isinstance(part, str) else (part.type, getattr(part, part.type)) for part in content
+            ]
+            thinking = "\n".join(text for kind, text in parts if kind == "thinking")
+            content = "\n".join(text for kind, text in parts if kind != "thinking")
+        calls = [(call.id, call.function) for call in self.tool_calls or ()]
+        if self.function_call and not calls:
+            calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
+        return Message(
+            role=_ROLES[self.role],
+            content=content or self.refusal or "",
+            tool_calls=tuple(call.to_call(call_id) for call_id, call in calls),
+            tool_call_id=self.name if self.role == "function" else self.tool_call_id,
+            reasoning=self.reasoning or self.reasoning_content or thinking or None,
+            name=self.name,
+        )
+
+
+class Function(Body):
+    name: str = Field(min_length=1)
+    description: str | None = None
+    parameters: dict[str, Any] | None = None
+    strict: bool = False
+
+
+class ChatTool(Body):
+    type: Literal["function"] = "function"
+    function: Function
+
+
+_FunctionTool = Annotated[ChatTool, only_types("function")]
+
+
+class AllowedTools(Body):
+    mode: Literal["auto", "required"]
+    tools: Items[_FunctionTool]
+
+
+class ChatToolChoice(Body):
+    type: Literal["function", "allowed_tools"] = "function"
+    function: Function | None = None
+    allowed_tools: AllowedTools | None = None
+
+    @model_validator(mode="after")
+    def _check_content(self) -> Self:
+        if getattr(self, self.type) is None:
+            raise invalid("a tool choice of this type needs this field", self.type)
+        return self
+
+
+class TemplateFields(Body):
+    """The fields, apart from the messages, that determine a chat's prompt."""
+
+    tools: Items[_FunctionTool] | None = None
+    functions: Items[Function] | None = None
+    reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+
+    # vLLM's extensions
+    add_generation_prompt: bool | None = None
+    continue_final_message: bool = False
+    chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
+    documents: Items[dict[str, Any]] | None = None
+    chat_template: Annotated[Any, unsupported("only the operator can replace the chat template")] = None
+    media_io_kwargs: Metadata = None
+    mm_processor_kwargs: Metadata = None
+
+    @model_validator(mode="after")
+    def _check_conflicts(self) -> Self:
+        if self.tools and self.functions:
+            raise invalid("give either tools or functions", "functions")
+        if self.continue_final_message and self.add_generation_prompt:
+            raise invalid("it cannot be combined with add_generation_prompt", "continue_final_message")
+        return self
+
+    def conversation(self, messages: Sequence[ChatMessage]) -> Conversation:
+        functions = self.functions or [tool.function for tool in self.tools or ()]
+        documents = {"documents": self.documents} if self.documents else {}
+        return Conversation(
+            messages=[message.to_message() for message in messages],
+            tools=[Tool(tool.name, tool.description, tool.parameters, tool.strict) for tool in functions],
+            template_kwargs=reasoning_variables(self.reasoning_effort) | documents | self.chat_template_kwargs,
+            add_generation_prompt=self.add_generation_prompt is not False,
+            continue_final_message=self.continue_final_message,
+        )
+
+
+class ChatBody(GenerationBody, TemplateFields):
+    """The body of POST /v1/chat/completions."""
+
+    messages: Items[ChatMessage] = Field(min_length=1)
+    max_tokens: int | None = Field(None, ge=1)
+    max_completion_tokens: int | None = Field(None, ge=1)
+    logprobs: bool = Field(False, strict=False)  # Clients confuse it with the number that completions take.
+    top_logprobs: TopLogprobs = 0
+    tool_choice: (
+        Literal["auto", "none", "required"] | Annotated[ChatToolChoice, only_types("function", "allowed_tools")]
+    ) = "auto"
+    parallel_tool_calls: bool = True
+    function_call: Literal["auto", "none"] | Function | None = None
+
+    metadata: Metadata = None
+    store: Metadata = None
+    service_tier: Metadata = None
+    safety_identifier: Metadata = None
+    prediction: Metadata = None
+    prompt_cache_key: Metadata = None
+    prompt_cache_options: Metadata = None
+    prompt_cache_retention: Metadata = None
+
+    audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
+    modalities: Annotated[Any, unsupported(_TEXT_ONLY, [], ["text"])] = None
+    moderation: Annotated[Any, unsupported("there is no moderation model")] = None
+    web_search_options: Annotated[Any, unsupported("there are no hosted tools")] = None
+    verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
+
+    # vLLM's extensions
+    echo: bool = False
+    include_reasoning: bool = True
+    return_prompt_text: bool = False
+    best_of: Annotated[Any, unsupported("only /v1/completions ranks choices", 1)] = None
+
+    @model_validator(mode="after")
+    def _check_logprobs(self) -> Self:
+        if self.top_logprobs and not self.logprobs:
+            raise invalid("only allowed when logprobs is true", "top_logprobs")
+        return self
+
+    def to_request(self) -> InferenceRequest:
+        tool_choice, allowed_tools = self._tool_choice()
+        return replace(
+            self.shared_request(self.conversation(self.messages)),
+            max_tokens=self.max_completion_tokens or self.max_tokens,
+            max_tokens_param="max_completion_tokens" if self.max_completion_tokens else "max_tokens",
+            logprobs=self.top_logprobs if self.logprobs else None,
+            tool_choice=tool_choice,
+            allowed_tools=allowed_tools,
+            parallel_tool_calls=self.parallel_tool_calls and not self.functions,
+        )
+
+    def _tool_choice(self) -> tuple[ToolChoice, list[str] | None]:
+        choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
+        match choice:
+            case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):
+                return mode, [tool.function.name for tool in tools]
+            case Function(name=name) | ChatToolChoice(function=Function(name=name)):
+                return NamedTool(name), None
+        assert isinstance(choice, str)
+        return choice, None

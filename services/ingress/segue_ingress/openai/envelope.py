@@ -1,0 +1,123 @@
+"""What chats and completions have in common around their choices: the response's header, usage and event stream."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from segue_ingress.http.endpoint import Exchange
+from segue_ingress.inference.events import Delta, Event, Finished, Json, Logprob, Started, Tokens
+from segue_ingress.inference.generation import Generation
+from segue_ingress.openai.request_fields import GenerationBody
+
+BYTES_PER_ECHOED_CHARACTER = 12  # up to four each in the choice, the JSON text and its encoding
+
+
+class ChunkFormat(Protocol):
+    """The fields of a streamed choice in which chats and completions differ. None means that no chunk is sent."""
+
+    async def opening(self, index: int, started: Started) -> Json | None: ...
+
+    def delta(self, delta: Delta) -> Json | None: ...
+
+    def closing(self, finished: Finished) -> Json: ...
+
+    def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json: ...
+
+
+def response_header(exchange: Exchange, generation: Generation, id_prefix: str, object_type: str) -> Json:
+    """Return the fields that a response, or every chunk of a stream, begins with."""
+    return {
+        "id": f"{id_prefix}-{exchange.request_id}",
+        "object": object_type,
+        "created": int(time.time()),
+        "model": generation.model.name,
+    }
+
+
+def finish_fields(finished: Finished) -> Json:
+    """Return `finish_reason`, with vLLM's `stop_reason` if there is one."""
+    stop_reason = {} if finished.stop_reason is None else {"stop_reason": finished.stop_reason}
+    return {"finish_reason": finished.finish_reason, **stop_reason}
+
+
+def usage_fields(finished: Sequence[Finished], choices_per_prompt: int) -> Json:
+    """Return `usage`, which counts each prompt once, and `segue`."""
+    groups = [finished[start : start + choices_per_prompt] for start in range(0, len(finished), choices_per_prompt)]
+    usage = _usage(sum(group[0].prompt_tokens for group in groups), sum(item.completion_tokens for item in finished))
+    # Choices reuse each other's prefill, so the lowest count is what was cached before the request.
+    cached_tokens = sum(min(item.cached_tokens for item in group) for group in groups)
+    usage["prompt_tokens_details"] = {"cached_tokens": cached_tokens}
+    if reasoning_tokens := sum(item.reasoning_tokens for item in finished):
+        usage["completion_tokens_details"] = {"reasoning_tokens": reasoning_tokens}
+    details = [item.details for item in finished]
+    return {"usage": usage, "segue": details[0] if len(details) == 1 else details}
+
+
+def _usage(prompt_tokens: int, completion_tokens: int) -> Json:
+    total = prompt_tokens + completion_tokens
+    return {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens, "total_tokens": total}
+
+
+@dataclass
+class _StreamedChoice:
+    prompt_tokens: int
+    completion_tokens: int = 0
+    # A token's text may be held back, or be markup. Its id and log probability then go with the next chunk.
+    unsent_ids: list[int] = field(default_factory=list)
+    unsent_logprobs: list[Logprob] = field(default_factory=list)
+
+
+class ChunkStream:
+    """Send a generation's events as chunks."""
+
+    def __init__(self, exchange: Exchange, body: GenerationBody, header: Json, chunks: ChunkFormat) -> None:
+        self._response = exchange.response
+        self._body = body
+        self._header = header
+        self._chunks = chunks
+        self._choices: list[_StreamedChoice] = []
+        self._first_chunk_fields: Json = {}
+
+    async def run(self, generation: Generation, first_chunk_fields: Json | None = None) -> None:
+        """Run the generation and end the stream."""
+        self._choices = [_StreamedChoice(len(prompt.ids)) for prompt in generation.prompts]
+        self._first_chunk_fields = first_chunk_fields or {}
+        finished = await generation.run(self._header["id"], self._on_event, stream=True)
+        if self._body.stream_options.include_usage:
+            await self._response.send_event({**self._header, "choices": [], **usage_fields(finished, self._body.n)})
+        await self._response.send_event("[DONE]")
+        await self._response.end_stream()
+
+    async def _on_event(self, index: int, event: Event) -> None:
+        match event:
+            case Started():
+                await self._send(index, await self._chunks.opening(index, event))
+            case Tokens():
+                state = self._choices[index]
+                state.completion_tokens += len(event.ids)
+                state.unsent_ids += event.ids
+                state.unsent_logprobs += event.logprobs
+            case Finished():
+                await self._send(index, self._chunks.closing(event))
+            case _:
+                await self._send(index, self._chunks.delta(event))
+
+    async def _send(self, index: int, fields: Json | None) -> None:
+        if fields is None:
+            return
+        state, options = self._choices[index], self._body.stream_options
+        choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
+        if state.unsent_logprobs:
+            choice["logprobs"] = self._chunks.logprobs(index, state.unsent_logprobs)
+        if self._body.return_token_ids:
+            choice["token_ids"] = state.unsent_ids
+        chunk = {**self._header, "choices": [choice], **self._first_chunk_fields}
+        state.unsent_ids, state.unsent_logprobs, self._first_chunk_fields = [], [], {}
+        if options.include_usage:
+            # OpenAI sends the field in every chunk and fills it only in the last.
+            so_far = _usage(state.prompt_tokens, state.completion_tokens)
+            chunk["usage"] = so_far if options.continuous_usage_stats else None
+        await self._response.send_event(chunk)

@@ -1,0 +1,107 @@
+"""The three ways to ask for structured output: `response_format`, and vLLM's `structured_outputs` and `guided_*`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BeforeValidator, Field, model_validator
+from pydantic_core import from_json
+
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+
+# JSON inside a string escapes the limits on the body's values, so it has a limit of its own.
+_MAX_SCHEMA_TEXT_CHARACTERS = 64 << 10
+_ANY_OBJECT = JsonSchema({"type": "object"})
+_FIXED_WHITESPACE = unsupported("the whitespace in JSON is not configurable", "")
+_NO_STRUCTURAL_TAGS = unsupported("structural tags are not implemented")
+
+
+def _parse_schema_text(value: object) -> object:
+    if not isinstance(value, str):
+        return value
+    if len(value) > _MAX_SCHEMA_TEXT_CHARACTERS:
+        raise invalid(f"send a schema of more than {_MAX_SCHEMA_TEXT_CHARACTERS} characters as an object")
+    return from_json(value, cache_strings=False)
+
+
+_Schema = Annotated[dict[str, Any], BeforeValidator(_parse_schema_text)]
+_Options = Annotated[Items[str], Field(min_length=1)]
+
+
+class NamedSchema(Body):
+    name: Metadata = None
+    description: Metadata = None
+    schema_: dict[str, Any] = Field({"type": "object"}, alias="schema")
+    strict: bool = False
+
+
+class ResponseFormat(Body):
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: NamedSchema | None = None
+
+    def constraints(self) -> list[Constraint]:
+        if self.type != "json_schema":
+            return [_ANY_OBJECT] if self.type == "json_object" else []
+        if self.json_schema is None:
+            raise invalid("the type json_schema needs this field", "response_format.json_schema")
+        return [JsonSchema(self.json_schema.schema_, self.json_schema.strict)]
+
+
+class StructuredOutputs(Body):
+    json_: _Schema | None = Field(None, alias="json")
+    regex: str | None = None
+    choice: _Options | None = None
+    grammar: str | None = None
+    json_object: bool = False
+    disable_any_whitespace: Metadata = None
+    disable_additional_properties: Metadata = None  # tools/schemas.py does this by default.
+    whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
+    structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None
+
+    def constraints(self) -> list[Constraint]:
+        given = list(_constraints(self.json_, self.regex, self.choice, self.grammar).values())
+        return [*given, _ANY_OBJECT] if self.json_object else given
+
+
+class OutputFormatFields(Body):
+    """The request fields for structured output, of which at most one may ask for something."""
+
+    response_format: Annotated[ResponseFormat, only_types("text", "json_object", "json_schema")] | None = None
+    structured_outputs: StructuredOutputs | None = None
+    guided_json: _Schema | None = None
+    guided_regex: str | None = None
+    guided_choice: _Options | None = None
+    guided_grammar: str | None = None
+    guided_decoding_backend: Metadata = None
+    guided_whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
+    structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None
+
+    @model_validator(mode="after")
+    def _check_constraint(self) -> Self:
+        self.constraint()
+        return self
+
+    def constraint(self) -> tuple[str, Constraint | None]:
+        """Return the name of the field that constrains the output, and its constraint."""
+        guided = _constraints(self.guided_json, self.guided_regex, self.guided_choice, self.guided_grammar)
+        found = [(f"guided_{kind}", constraint) for kind, constraint in guided.items()]
+        if self.structured_outputs:
+            found += [("structured_outputs", constraint) for constraint in self.structured_outputs.constraints()]
+        if self.response_format:
+            found += [("response_format", constraint) for constraint in self.response_format.constraints()]
+        if len(found) > 1:
+            raise invalid(f"'{found[1][0]}' has another output format; give only one", found[0][0])
+        return found[0] if found else ("response_format", None)
+
+
+def _constraints(
+    schema: dict[str, Any] | None, regex: str | None, choice: list[str] | None, grammar: str | None
+) -> dict[str, Constraint]:
+    kinds: dict[str, Constraint | None] = {
+        "json": None if schema is None else JsonSchema(schema),
+        "regex": None if regex is None else Regex(regex),
+        "choice": None if choice is None else Choice(choice),
+        "grammar": None if grammar is None else Grammar(grammar),
+    }
+    return {kind: constraint for kind, constraint in kinds.items() if constraint is not None}

@@ -1,0 +1,152 @@
+"""The request fields that chats and completions share. `http.fields` explains the rule that they follow.
+
+To add a field:
+
+1. Declare it below and in `InferenceRequest`, and pass it on in `shared_request`.
+2. If workers need it, add it to `Sampling` or `GenerationRequest` in both protos/segue/v1/common.proto and
+   libs/segue/controller/protocol.py, and set it in inference/router_request.py.
+3. List it in docs/api.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, ValidationInfo, field_validator, model_validator
+
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
+from segue_ingress.inference.request import (
+    MAX_CHOICES,
+    MAX_STOP_CHARACTERS,
+    MAX_STOP_STRINGS,
+    MAX_TOP_LOGPROBS,
+    InferenceRequest,
+)
+from segue_ingress.openai.output_formats import OutputFormatFields
+from segue_ingress.text.messages import Conversation
+
+_MAX_BIASED_TOKENS = 1_024
+_MAX_STOP_TOKENS = 128
+
+TokenId = Annotated[int, Field(ge=0, le=0xFFFF_FFFF)]
+TopLogprobs = Annotated[int, Field(ge=0, le=MAX_TOP_LOGPROBS)]
+_StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
+_LogitBias = dict[Annotated[str, Field(pattern=r"^[0-9]{1,10}$")], float]
+
+
+class StreamOptions(Body):
+    include_usage: bool = False
+    continuous_usage_stats: bool = False
+    include_obfuscation: Metadata = None
+
+
+class GenerationBody(OutputFormatFields):
+    """The fields common to chats and completions."""
+
+    # OpenAI's fields
+    model: str | None = None
+    n: int = Field(1, ge=1, le=MAX_CHOICES)
+    temperature: float | None = Field(None, ge=0, le=2)
+    top_p: float | None = Field(None, ge=0, le=1)
+    frequency_penalty: float | None = Field(None, ge=-2, le=2)
+    presence_penalty: float | None = Field(None, ge=-2, le=2)
+    logit_bias: _LogitBias = Field(default_factory=dict)
+    seed: int | None = Field(None, ge=-(2**63), lt=2**64)
+    stop: _StopString | Annotated[Items[_StopString], Field(max_length=MAX_STOP_STRINGS)] | None = None
+    stream: bool = False
+    stream_options: StreamOptions = StreamOptions()
+    user: Metadata = None
+
+    # vLLM's extensions
+    top_k: int | None = Field(None, ge=-1)
+    min_p: float | None = Field(None, ge=0, le=1)
+    repetition_penalty: float | None = Field(None, ge=0.001, le=1_000)
+    min_tokens: int = Field(0, ge=0)
+    ignore_eos: bool = False
+    stop_token_ids: Items[TokenId] = Field(default_factory=list, max_length=_MAX_STOP_TOKENS)
+    include_stop_str_in_output: bool = False
+    skip_special_tokens: bool = True
+    add_special_tokens: bool | None = None
+    truncate_prompt_tokens: int | None = Field(None, ge=-1)
+    truncation_side: Literal["left", "right"] = "left"
+    prompt_logprobs: TopLogprobs | None = None
+    return_token_ids: bool = False
+    return_tokens_as_token_ids: bool = False
+    priority: int = 0
+    request_id: Metadata = None
+    session_id: Metadata = None
+    stream_interval: Metadata = None
+    spaces_between_special_tokens: Metadata = None
+    # These only tune features that are refused: beam search and media.
+    length_penalty: Metadata = None
+    mm_payload: Metadata = None
+    return_mm_kwargs: Metadata = None
+
+    cache_salt: Annotated[Any, unsupported("the cache is isolated by tenant, which the API key selects")] = None
+    use_beam_search: Annotated[Any, unsupported("beam search is not implemented", False)] = None
+    allowed_token_ids: Annotated[Any, unsupported("logit_bias and structured_outputs can restrict tokens")] = None
+    bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias", [])] = None
+    logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported", [])] = None
+    logits_processors: Annotated[Any, unsupported("workers run no custom code", [])] = None
+    vllm_xargs: Annotated[Any, unsupported("workers run no custom code", {})] = None
+    thinking_token_budget: Annotated[Any, unsupported("reasoning has no limit apart from max_tokens", -1)] = None
+    repetition_detection: Annotated[Any, unsupported("repetition is not detected", {})] = None
+    watermarking: Annotated[Any, unsupported("watermarking is not implemented", False)] = None
+    return_token_offsets: Annotated[Any, unsupported("token offsets are not reported", False)] = None
+    routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported", 0)] = None
+    kv_transfer_params: Annotated[Any, unsupported("Segue moves the KV cache itself", {})] = None
+    ec_transfer_params: Annotated[Any, unsupported("only text is served", {})] = None
+
+    @field_validator("logit_bias", mode="before")
+    @classmethod
+    def _bound_logit_bias(cls, value: object) -> object:
+        """Check the size first, because pydantic would build an error for every bad entry."""
+        if isinstance(value, dict) and len(value) > _MAX_BIASED_TOKENS:
+            raise invalid(f"it has {len(value)} entries; the limit is {_MAX_BIASED_TOKENS}")
+        return value
+
+    @field_validator("prompt_logprobs")
+    @classmethod
+    def _ignore_zero_in_a_stream(cls, value: int | None, info: ValidationInfo) -> int | None:
+        """A stream has no place for prompt logprobs, but vLLM accepts 0 there."""
+        return None if value == 0 and info.data.get("stream") else value
+
+    @model_validator(mode="after")
+    def _check_streaming(self) -> Self:
+        if self.stream_options.include_usage and not self.stream:
+            raise invalid("only allowed when stream is true", "stream_options")
+        if self.prompt_logprobs is not None and self.stream:
+            raise invalid("only allowed when stream is false", "prompt_logprobs")
+        return self
+
+    def shared_request(self, model_input: Conversation | Sequence[str | list[int]]) -> InferenceRequest:
+        """Translate the fields that are declared here."""
+        constraint_param, constraint = self.constraint()
+        return InferenceRequest(
+            model=self.model,
+            input=model_input,
+            add_special_tokens=self.add_special_tokens,
+            truncate_prompt_tokens=self.truncate_prompt_tokens,
+            truncation_side=self.truncation_side,
+            n=self.n,
+            temperature=self.temperature,
+            top_p=self.top_p,
+            top_k=self.top_k,
+            min_p=self.min_p,
+            repetition_penalty=self.repetition_penalty,
+            presence_penalty=self.presence_penalty,
+            frequency_penalty=self.frequency_penalty,
+            logit_bias={int(token): max(-100, min(bias, 100)) for token, bias in self.logit_bias.items()},
+            seed=self.seed,
+            priority=self.priority,
+            min_tokens=self.min_tokens,
+            stop=[self.stop] if isinstance(self.stop, str) else self.stop or (),
+            stop_token_ids=self.stop_token_ids,
+            ignore_eos=self.ignore_eos,
+            constraint=constraint,
+            constraint_param=constraint_param,
+            prompt_logprobs=self.prompt_logprobs,
+            include_stop_str_in_output=self.include_stop_str_in_output,
+            skip_special_tokens=self.skip_special_tokens,
+        )

@@ -1,0 +1,100 @@
+"""Handlers for vLLM's POST /tokenize and POST /detokenize, which generate nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from segue_ingress.http.endpoint import Exchange, JsonResponse
+from segue_ingress.http.fields import Body, Items, invalid
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
+from segue_ingress.openai.chat_fields import ChatMessage, TemplateFields
+from segue_ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
+from segue_ingress.openai.request_fields import TokenId
+from segue_ingress.upstream.model_directory import ServedModel
+
+_INLINE_TOKENS = 2_048
+
+
+class TokenizeBody(TemplateFields):
+    """The body of POST /tokenize."""
+
+    model: str | None = None
+    prompt: str | None = None
+    messages: Annotated[Items[ChatMessage], Field(min_length=1)] | None = None
+    add_special_tokens: bool | None = None
+    return_token_strs: bool = False
+
+    @model_validator(mode="after")
+    def _check_single_input(self) -> Self:
+        if (self.prompt is None) == (self.messages is None):
+            raise invalid("give either prompt or messages", "prompt")
+        return self
+
+    def to_request(self) -> InferenceRequest:
+        return InferenceRequest(
+            model=self.model,
+            input=self.conversation(self.messages) if self.messages else [self.prompt or ""],
+            input_param="messages" if self.messages else "prompt",
+            add_special_tokens=self.add_special_tokens,
+        )
+
+
+class DetokenizeBody(Body):
+    """The body of POST /detokenize."""
+
+    model: str | None = None
+    tokens: Items[TokenId] = Field(max_length=MAX_TOKENIZED)
+
+
+async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Return exactly the ids that a chat or completion with the same input would send to the router.
+
+    For a chat, `spliced_tokens` counts the leading ids that came from the token cache of earlier turns.
+    """
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(TokenizeBody)
+    model = await api.find_model(body.model)
+    request = await exchange.offload(body.to_request)
+    (prompt,) = await exchange.run_while_connected(
+        tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
+    )
+    token_strs = None
+    if body.return_token_strs:
+        exchange.memory.add(2 * len(prompt.ids) * BYTES_PER_TOKEN)
+        token_strs = await offload(lambda: [model.tokenizer.backend.id_to_token(token) for token in prompt.ids])
+    return JsonResponse(
+        {
+            "model": model.name,
+            "tokens": prompt.ids,
+            "token_strs": token_strs,
+            "count": len(prompt.ids),
+            "spliced_tokens": prompt.spliced_tokens,
+            "max_context": model.max_context,
+            "max_model_len": model.max_context,
+        }
+    )
+
+
+async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Return the text of token ids, including special tokens."""
+    api.authenticate(exchange)
+    body = await exchange.admit(DetokenizeBody)
+    model = await api.find_model(body.model)
+    check_token_ids(body.tokens, model, "tokens")
+    return JsonResponse({"prompt": await decode_prompt(model, body.tokens, exchange.memory)})
+
+
+async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservation) -> str:
+    """Decode ids as the start of a text. Memory is reserved first, because one token can be hundreds of bytes."""
+    tokenizer, small = model.tokenizer, len(ids) <= _INLINE_TOKENS
+    size = await offload(lambda: sum(len(tokenizer.token_bytes.spelling(token)) for token in ids), inline=small)
+    memory.add(size * BYTES_PER_ECHOED_CHARACTER)
+    # Only the batch methods release the GIL.
+    texts = await offload(lambda: tokenizer.backend.decode_batch([list(ids)], skip_special_tokens=False), inline=small)
+    return str(texts[0])

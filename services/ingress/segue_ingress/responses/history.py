@@ -1,0 +1,91 @@
+"""Assemble a request's conversation from its previous response, its item references and its own input."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from segue_ingress.errors import ApiError, abbreviate, bad_request
+from segue_ingress.inference.events import Json
+from segue_ingress.limits import offload
+from segue_ingress.responses.items import InputItem, ItemReference, role_of
+from segue_ingress.responses.records import TenantRecords, new_item_id, response_id_of
+from segue_ingress.text.messages import TurnTokens
+
+_MAX_REFERENCED_RESPONSES = 32
+
+
+@dataclass(frozen=True)
+class History:
+    """The items that a response answers, each with a unique id, and the stored token ids of their beginning."""
+
+    items: list[Json]
+    turn: TurnTokens | None
+
+    @property
+    def ends_in_mid_answer(self) -> bool:
+        """Whether the last item is an unfinished assistant message, which is continued as in vLLM."""
+        return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
+
+    def truncated(self) -> History | None:
+        """Drop the older half of the turns but no system item. Return None if there is only one turn.
+
+        Every truncation changes the prefix and so costs a full prefill. Dropping many turns at once makes that rare.
+        """
+        starts = [index for index, item in enumerate(self.items) if role_of(item) == "user"]
+        if len(starts) < 2:
+            return None
+        cut = starts[len(starts) // 2]
+        return History([item for item in self.items[:cut] if role_of(item) == "system"] + self.items[cut:], None)
+
+
+async def load_history(
+    records: TenantRecords, previous_id: str | None, inputs: Sequence[InputItem], response_id: str
+) -> History:
+    """Return the items of the response `previous_id`, followed by `inputs`.
+
+    Raises:
+        ApiError: 400 or 404 for a bad item reference, and otherwise as `TenantRecords.load`.
+    """
+    parent = await records.load(previous_id, "previous_response_id") if previous_id else None
+    earlier = parent.items if parent else []
+    referenced, turn = await _resolve(records, [item.id for item in inputs if isinstance(item, ItemReference)])
+    items = await offload(lambda: _extend(earlier, inputs, referenced, response_id), inline=records.memory.is_small)
+    return History(items, parent.turn if parent else turn)
+
+
+async def _resolve(records: TenantRecords, item_ids: Sequence[str]) -> tuple[dict[str, Json], TurnTokens | None]:
+    """Return the referenced items by id, and the token ids of the response that the last of them belongs to."""
+    if len(set(item_ids)) < len(item_ids):
+        raise bad_request(
+            "Invalid 'input': an item is referenced twice; remove one reference.", "input", "invalid_value"
+        )
+    found: dict[str, Json] = {}
+    turn, reads = None, 0
+    # The newest response normally holds all earlier items too, so one read is enough.
+    for item_id in reversed(item_ids):
+        if item_id not in found and (response_id := response_id_of(item_id)):
+            reads += 1
+            if reads > _MAX_REFERENCED_RESPONSES:
+                message = f"Invalid 'input': it refers to over {_MAX_REFERENCED_RESPONSES} responses; send the items."
+                raise bad_request(message, "input", "invalid_value")
+            record = await records.load(response_id, "input")
+            found = {item["id"]: item for item in record.items} | found
+            turn = turn or record.turn
+        if item_id not in found:
+            message = f"Item with id '{abbreviate(item_id)}' not found: send the item instead of a reference."
+            raise ApiError(404, message, param="input", code="not_found")
+    return found, turn
+
+
+def _extend(
+    earlier: Sequence[Json], inputs: Sequence[InputItem], referenced: Mapping[str, Json], response_id: str
+) -> list[Json]:
+    items = {item["id"]: item for item in earlier}
+    for entry in inputs:
+        item = referenced[entry.id] if isinstance(entry, ItemReference) else entry.to_json()
+        # Some clients give all items the same placeholder id, but the pages of `input_items` need unique ones.
+        if not item.get("id") or item["id"] in items:
+            item = item | {"id": new_item_id(item["type"], response_id)}
+        items[item["id"]] = item
+    return list(items.values())

@@ -1,0 +1,205 @@
+"""The items of a request's `input`, and the conversion of items to chat messages.
+
+Clients may abbreviate items. `to_json` gives the full form, which output items have too. That form is stored, listed
+by `input_items` and read by `to_messages`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Field
+
+from segue_ingress.http.fields import Body, Items, Metadata, only_types
+from segue_ingress.inference.events import Json
+from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, function_name
+from segue_ingress.text.messages import Message, Role, ToolCall
+
+
+class ItemText(Body):
+    type: Literal["input_text", "output_text", "text", "reasoning_text", "summary_text"]
+    text: str
+    annotations: Metadata = None
+    logprobs: Metadata = None
+    parsed: Metadata = None
+    prompt_cache_breakpoint: Metadata = None
+
+
+class ItemRefusal(Body):
+    type: Literal["refusal"]
+    text: str = Field(alias="refusal")
+
+
+_Part = Annotated[
+    ItemText | ItemRefusal, Field(discriminator="type"), only_types("input_text", "output_text", "text", "refusal")
+]
+
+
+class _Item(Body):
+    id: str | None = None
+    status: Literal["in_progress", "completed", "incomplete"] = "completed"
+    created_by: Metadata = None
+
+    def _fields(self, *names: str) -> dict[str, Any]:
+        return self.model_dump(mode="json", include={"type", "id", "status", *names}, exclude_none=True, by_alias=True)
+
+
+class MessageItem(_Item):
+    type: Literal["message"] = "message"
+    role: Literal["user", "assistant", "system", "developer"]
+    content: str | Items[_Part]
+    phase: Metadata = None
+
+    def to_json(self) -> Json:
+        texts = [self.content] if isinstance(self.content, str) else [part.text for part in self.content]
+        make_part = output_text if self.role == "assistant" else _input_text
+        return self._fields("role") | {"content": [make_part(text) for text in texts]}
+
+
+class ReasoningItem(_Item):
+    type: Literal["reasoning"]
+    content: Items[ItemText] = Field(default_factory=list)
+    summary: Items[ItemText] = Field(default_factory=list)
+    encrypted_content: Metadata = None
+
+    def to_json(self) -> Json:
+        return self._fields() | {
+            "content": [{"type": "reasoning_text", "text": part.text} for part in self.content],
+            "summary": [{"type": "summary_text", "text": part.text} for part in self.summary],
+        }
+
+
+class _CallItem(_Item):
+    call_id: str
+    name: Name
+    namespace: Name | None = None
+    caller: Metadata = None
+    is_async: Metadata = Field(None, alias="async")
+
+
+class FunctionCallItem(_CallItem):
+    type: Literal["function_call"]
+    arguments: str
+    parsed_arguments: Metadata = None
+
+    def to_json(self) -> Json:
+        return self._fields("call_id", "name", "namespace", "arguments")
+
+
+class CustomCallItem(_CallItem):
+    type: Literal["custom_tool_call"]
+    input: str
+
+    def to_json(self) -> Json:
+        return self._fields("call_id", "name", "namespace", "input")
+
+
+class CallOutputItem(_Item):
+    type: Literal["function_call_output", "custom_tool_call_output"]
+    call_id: str | None = None
+    output: str | Items[_Part]
+    name: Metadata = None
+    namespace: Metadata = None
+    caller: Metadata = None
+
+    def to_json(self) -> Json:
+        output = self.output if isinstance(self.output, str) else [_input_text(part.text) for part in self.output]
+        return self._fields("call_id") | {"output": output}
+
+
+class AdditionalToolsItem(_Item):
+    type: Literal["additional_tools"]
+    role: Literal["developer"] = "developer"
+    tools: Items[AnyTool]
+
+    def to_json(self) -> Json:
+        return self._fields("role", "tools")
+
+
+class ItemReference(Body):
+    type: Literal["item_reference"] = "item_reference"
+    id: str
+
+
+def _default_type(item: object) -> object:
+    if not isinstance(item, dict) or item.get("type") is not None:
+        return item
+    return item | {"type": "item_reference" if item.keys() - {"type"} == {"id"} else "message"}
+
+
+ID_PREFIXES = {
+    "message": "msg",
+    "reasoning": "rs",
+    "function_call": "fc",
+    "function_call_output": "fco",
+    "custom_tool_call": "ctc",
+    "custom_tool_call_output": "ctco",
+    "additional_tools": "at",
+}
+"""The types of items that a conversation can hold, and how their ids begin."""
+
+InputItem = Annotated[
+    MessageItem
+    | ReasoningItem
+    | FunctionCallItem
+    | CustomCallItem
+    | CallOutputItem
+    | AdditionalToolsItem
+    | ItemReference,
+    Field(discriminator="type"),
+    only_types(*ID_PREFIXES, "item_reference"),
+    BeforeValidator(_default_type),
+]
+
+
+def output_text(text: str, logprobs: Sequence[Json] = ()) -> Json:
+    """Return a content part of an assistant's message."""
+    return {"type": "output_text", "text": text, "annotations": [], "logprobs": list(logprobs)}
+
+
+def _input_text(text: str) -> Json:
+    return {"type": "input_text", "text": text}
+
+
+def role_of(item: Json) -> Role:
+    """Return the role of the chat message that an item belongs to."""
+    if item["type"].endswith("_output"):
+        return "tool"
+    role: Role | Literal["developer"] = item.get("role", "assistant")
+    return "system" if role == "developer" else role
+
+
+def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message]:
+    """Convert items to messages. Adjacent items of one role are merged, because many templates require alternation."""
+    entries = [{"type": "message", "role": "system", "content": instructions}] if instructions else []
+    entries += [item for item in items if item["type"] != "additional_tools"]
+    messages: list[Message] = []
+    for role, group in groupby(entries, role_of):
+        if role == "assistant":
+            messages.append(_assistant_message(group))
+        elif role == "tool":
+            messages += [Message(role, _text(item["output"]), tool_call_id=item.get("call_id")) for item in group]
+        else:
+            messages.append(Message(role, "\n\n".join(_text(item["content"]) for item in group)))
+    return messages
+
+
+def _assistant_message(items: Iterable[Json]) -> Message:
+    content, reasoning, calls, separator = [], [], [], ""
+    for item in items:
+        if item["type"] == "message":
+            content.append(separator + _text(item["content"]))
+        elif item["type"] == "reasoning":
+            reasoning.append(_text(item["content"] or item["summary"]))
+        else:
+            arguments = item["arguments"] if item["type"] == "function_call" else custom_arguments(item["input"])
+            calls.append(ToolCall(item["call_id"], function_name(item["name"], item.get("namespace")), arguments))
+        # Text that a tool call or the token limit interrupted is rejoined exactly as it was generated.
+        separator = "\n\n" if (item["type"], item["status"]) == ("message", "completed") else ""
+    return Message("assistant", "".join(content), tuple(calls), reasoning="".join(reasoning) or None)
+
+
+def _text(content: str | Sequence[Json]) -> str:
+    return content if isinstance(content, str) else "\n".join(part["text"] for part in content)

@@ -1,0 +1,217 @@
+"""Turn a generation's events into the Responses API's stream events and response object, without I/O.
+
+    response.created, response.in_progress
+    for each item: response.output_item.added, its content events, response.output_item.done
+    response.completed, response.incomplete, or error and response.failed
+
+Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import count
+
+from segue_ingress.errors import ApiError
+from segue_ingress.inference.events import Event, Finished, Json, Logprob, Started, Tokens
+from segue_ingress.responses.items import output_text
+from segue_ingress.responses.records import new_item_id
+from segue_ingress.responses.request_fields import ResponsesBody
+from segue_ingress.responses.tools import ToolSet, custom_input
+from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+
+_ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}
+
+
+@dataclass
+class _OpenItem:
+    """The item that is being generated. `announced` is its form without content."""
+
+    announced: Json
+    pieces: list[str] = field(default_factory=list)
+    logprobs: list[Json] = field(default_factory=list)
+
+    @property
+    def type(self) -> str:
+        return str(self.announced["type"])
+
+    def part(self) -> Json:
+        """Return the only content part of a message or of reasoning."""
+        text = "".join(self.pieces)
+        return output_text(text, self.logprobs) if self.type == "message" else {"type": "reasoning_text", "text": text}
+
+
+class ResponseBuilder:
+    """Builds one response.
+
+    Args:
+        response_id: The response's id.
+        body: The request.
+        parameters: The result of `body.echoed_fields`.
+        tools: The request's tools.
+
+    Attributes:
+        response: The response object. It is complete once `feed` has received `Finished`.
+    """
+
+    def __init__(self, response_id: str, body: ResponsesBody, parameters: Json, tools: ToolSet) -> None:
+        self.response: Json = {
+            "id": response_id,
+            "object": "response",
+            "created_at": int(time.time()),
+            "completed_at": None,
+            "status": "in_progress",
+            "error": None,
+            "incomplete_details": None,
+            "output": [],
+            "usage": None,
+            **parameters,
+        }
+        self._body = body
+        self._tools = tools
+        self._sequence = count()
+        self._output: list[Json] = []
+        self._item: _OpenItem | None = None
+        self._pending_logprobs: list[Logprob] = []
+
+    def feed(self, event: Event) -> list[Json]:
+        """Return the stream events that `event` causes. The last event of all comes from `final_event`."""
+        return list(self._translate(event))
+
+    def mark_not_stored(self, reason: str) -> None:
+        self.response = self.response | {"store": False, "segue": self.response["segue"] | {"not_stored": reason}}
+
+    def final_event(self) -> Json:
+        return self._event(self.response["status"], response=self.response)
+
+    def error_event(self, error: ApiError) -> Json:
+        """Return the `error` event. Its documented fields are flat, but the SDKs raise only for a nested `error`."""
+        fields = {"code": error.code, "message": error.message, "param": error.param}
+        return {"type": "error", "sequence_number": next(self._sequence), **fields, **error.body()}
+
+    def failed_event(self, error: ApiError) -> Json:
+        details = {"code": _ERROR_CODES.get(error.status, "server_error"), "message": error.message}
+        self.response = self.response | {"status": "failed", "error": details, "output": self._output, "store": False}
+        return self.final_event()
+
+    def _translate(self, event: Event) -> Iterator[Json]:
+        match event:
+            case Started():
+                yield self._event("created", response=self.response)
+                yield self._event("in_progress", response=self.response)
+            case Tokens():
+                self._pending_logprobs += event.logprobs
+            case TextDelta():
+                yield from self._ensure_open("message", role="assistant")
+                yield from self._append(event.text)
+            case ReasoningDelta() if not self._body.include_reasoning:
+                self._pending_logprobs.clear()
+            case ReasoningDelta():
+                yield from self._ensure_open("reasoning", summary=[])
+                yield from self._append(event.text)
+            case ToolCallStart():
+                yield from self._open_call(event)
+            case ToolCallArguments():
+                yield from self._append(event.text)
+            case Finished():
+                yield from self._finish(event)
+
+    def _ensure_open(self, item_type: str, **fields: object) -> Iterator[Json]:
+        if self._item is None or self._item.type != item_type:
+            yield from self._open(item_type, content=[], **fields)
+            assert self._item is not None
+            yield self._item_event("content_part.added", part=self._item.part())
+
+    def _open_call(self, call: ToolCallStart) -> Iterator[Json]:
+        target = self._tools.target(call.name)
+        fields = {"call_id": call.id, "name": target.name}
+        if target.namespace:
+            fields["namespace"] = target.namespace
+        if target.custom:
+            return self._open("custom_tool_call", input="", **fields)
+        return self._open("function_call", arguments="", **fields)
+
+    def _open(self, item_type: str, **fields: object) -> Iterator[Json]:
+        yield from self._close("completed")
+        item_id = new_item_id(item_type, self.response["id"])
+        self._item = _OpenItem({"id": item_id, "type": item_type, "status": "in_progress", **fields})
+        yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
+
+    def _append(self, text: str) -> Iterator[Json]:
+        """Add to the open item. A custom tool's input is sent at its end, when it can be unwrapped."""
+        item = self._item
+        assert item is not None
+        item.pieces.append(text)
+        tokens, self._pending_logprobs = self._pending_logprobs, []
+        if item.type == "message":
+            logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
+            item.logprobs += logprobs
+            yield self._item_event("output_text.delta", delta=text, logprobs=logprobs)
+        elif item.type == "reasoning":
+            yield self._item_event("reasoning_text.delta", delta=text)
+        elif item.type == "function_call":
+            yield self._item_event("function_call_arguments.delta", delta=text)
+
+    def _close(self, status: str) -> Iterator[Json]:
+        item = self._item
+        if item is None:
+            return
+        done, text = item.announced | {"status": status}, "".join(item.pieces)
+        if item.type == "function_call":
+            done["arguments"] = text
+            yield self._item_event("function_call_arguments.done", name=done["name"], arguments=text)
+        elif item.type == "custom_tool_call":
+            done["input"] = custom_input(text)
+            yield self._item_event("custom_tool_call_input.delta", delta=done["input"])
+            yield self._item_event("custom_tool_call_input.done", input=done["input"])
+        else:
+            part = item.part()
+            done["content"] = [part]
+            logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
+            yield self._item_event(f"{part['type']}.done", text=text, **logprobs)
+            yield self._item_event("content_part.done", part=part)
+        yield self._event("output_item.done", output_index=len(self._output), item=done)
+        self._output.append(done)
+        self._item = None
+
+    def _finish(self, finished: Finished) -> Iterator[Json]:
+        wants_output = not self._body.prompt_cache_options.prewarm
+        cut_short = wants_output and finished.finish_reason == "length"
+        status = "incomplete" if cut_short else "completed"
+        if wants_output and self._item is None:  # An empty answer is still a turn of the conversation.
+            yield from self._ensure_open("message", role="assistant")
+        yield from self._close(status)
+        self.response = self.response | {
+            "status": status,
+            "completed_at": None if cut_short else int(time.time()),
+            "incomplete_details": {"reason": "max_output_tokens"} if cut_short else None,
+            "output": self._output,
+            "usage": _usage(finished),
+            "segue": finished.details,
+        }
+
+    def _item_event(self, kind: str, /, **fields: object) -> Json:
+        assert self._item is not None
+        if "content" in self._item.announced:
+            fields["content_index"] = 0
+        return self._event(kind, item_id=self._item.announced["id"], output_index=len(self._output), **fields)
+
+    def _event(self, kind: str, /, **fields: object) -> Json:
+        return {"type": f"response.{kind}", "sequence_number": next(self._sequence), **fields}
+
+
+def _logprob(token: Logprob) -> Json:
+    return {"token": token.text, "bytes": list(token.data), "logprob": token.logprob}
+
+
+def _usage(finished: Finished) -> Json:
+    return {
+        "input_tokens": finished.prompt_tokens,
+        # Cache writes are a billing category at OpenAI. Here they happen in the background and are not counted.
+        "input_tokens_details": {"cached_tokens": finished.cached_tokens, "cache_write_tokens": 0},
+        "output_tokens": finished.completion_tokens,
+        "output_tokens_details": {"reasoning_tokens": finished.reasoning_tokens},
+        "total_tokens": finished.prompt_tokens + finished.completion_tokens,
+    }

@@ -1,0 +1,175 @@
+"""The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, model_validator
+
+from segue_ingress.errors import bad_request
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, refusal, unsupported
+from segue_ingress.inference.events import Json
+from segue_ingress.inference.request import InferenceRequest, reasoning_variables
+from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
+from segue_ingress.responses.history import History
+from segue_ingress.responses.items import AdditionalToolsItem, InputItem, MessageItem, to_messages
+from segue_ingress.responses.tools import AnyTool, AnyToolChoice, ToolSet, translate_choice
+from segue_ingress.text.messages import Conversation
+from segue_ingress.tools.constraints import Constraint, JsonSchema
+from segue_ingress.upstream.model_directory import ServedModel
+
+INCLUDE_LOGPROBS = "message.output_text.logprobs"
+
+_CHAT_ONLY_FIELDS = ("n", "prompt_logprobs", "return_token_ids", "return_tokens_as_token_ids")
+_ECHOED_FIELDS = (
+    "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
+    "previous_response_id", "prompt_cache_key", "reasoning", "safety_identifier", "store", "text", "tool_choice",
+    "tools", "top_logprobs", "truncation", "user",
+)  # fmt: skip
+_NO_HARMONY = "the Harmony format is not served"
+
+
+class TextFormat(Body):
+    type: Literal["text", "json_object", "json_schema"] = "text"
+    name: Metadata = None
+    description: Metadata = None
+    schema_: dict[str, Any] | None = Field(default=None, alias="schema")
+    strict: bool | None = None
+
+
+class TextOptions(Body):
+    format: Annotated[TextFormat, only_types("text", "json_object", "json_schema")] = TextFormat()
+    verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
+
+
+class ReasoningOptions(Body):
+    effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+    # A summary stands in for hidden reasoning, and here the reasoning itself is returned.
+    summary: Metadata = None
+    generate_summary: Metadata = None
+    context: Annotated[Any, unsupported("the chat template decides which reasoning is kept", "auto")] = None
+    mode: Annotated[Any, unsupported("models have one mode of reasoning", "standard")] = None
+
+
+class PromptCacheOptions(Body):
+    prewarm: bool = False
+    mode: Metadata = None
+    ttl: Metadata = None
+    comparison_response_id: Metadata = None
+
+
+class ResponsesBody(GenerationBody):
+    """The body of POST /v1/responses and /v1/responses/input_tokens."""
+
+    input: str | Items[InputItem] = Field(default_factory=list)
+    instructions: str | None = None
+    previous_response_id: str | None = None
+    store: bool = True
+    truncation: Literal["auto", "disabled"] = "disabled"
+    max_output_tokens: int | None = Field(None, ge=1)
+    text: TextOptions = TextOptions()
+    reasoning: ReasoningOptions = ReasoningOptions()
+    tools: Items[AnyTool] = Field(default_factory=list)
+    tool_choice: AnyToolChoice = "auto"
+    parallel_tool_calls: bool = True
+    include: Items[str] = Field(default_factory=list)
+    top_logprobs: TopLogprobs = 0
+    prompt_cache_options: PromptCacheOptions = PromptCacheOptions()
+
+    metadata: Metadata = Field(default_factory=dict)
+    client_metadata: Metadata = None
+    service_tier: Metadata = None
+    safety_identifier: Metadata = None
+    access_programs: Metadata = None
+    prompt_cache_key: Metadata = None
+    prompt_cache_retention: Metadata = None
+    # These only tune features that are refused: hosted tools, background mode and images.
+    max_tool_calls: Metadata = None
+    background_options: Metadata = None
+    image: Metadata = None
+
+    background: Annotated[bool, unsupported("a response is generated only while its client waits", False)] = False
+    conversation: Annotated[Any, unsupported("conversations are continued with previous_response_id")] = None
+    context_management: Annotated[Any, unsupported("only truncation can shorten a conversation", [])] = None
+    prompt: Annotated[Any, unsupported("there are no stored prompt templates")] = None
+    personality: Annotated[Any, unsupported("only instructions can set a style")] = None
+    moderation: Annotated[Any, unsupported("there is no moderation model")] = None
+
+    # vLLM's extensions
+    chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
+    include_reasoning: bool = True
+    media_io_kwargs: Metadata = None
+    mm_processor_kwargs: Metadata = None
+    enable_response_messages: Annotated[Any, unsupported(_NO_HARMONY, False)] = None
+    previous_input_messages: Annotated[Any, unsupported(_NO_HARMONY, [])] = None
+
+    @model_validator(mode="after")
+    def _refuse_chat_only_fields(self) -> Self:
+        for name in _CHAT_ONLY_FIELDS:
+            if getattr(self, name) != GenerationBody.model_fields[name].default:
+                raise refusal("only chats and completions have this field", name)
+        return self
+
+    @property
+    def input_items(self) -> list[InputItem]:
+        return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
+
+    def constraint(self) -> tuple[str, Constraint | None]:
+        other_param, other = super().constraint()
+        text_format = self.text.format
+        if text_format.type == "text":
+            return other_param, other
+        if other is not None:
+            raise invalid(f"'{other_param}' has another output format; give only one", "text.format")
+        schema = {"type": "object"} if text_format.type == "json_object" else text_format.schema_
+        if schema is None:
+            raise invalid("the type json_schema needs this field", "text.format.schema")
+        return "text.format", JsonSchema(schema, bool(text_format.strict))
+
+    def tool_set(self, history: History) -> ToolSet:
+        """Return the request's tools and those that items of the conversation add."""
+        added = [
+            AdditionalToolsItem.model_validate(item) for item in history.items if item["type"] == "additional_tools"
+        ]
+        return ToolSet(self.tools + [tool for item in added for tool in item.tools])
+
+    def to_request(self, history: History, tools: ToolSet) -> InferenceRequest:
+        """Translate the request.
+
+        Raises:
+            ApiError: 400 if there is nothing to answer.
+        """
+        messages = to_messages(self.instructions, history.items)
+        if not messages:
+            raise bad_request("Missing required parameter: 'input'.", "input", "missing_required_parameter")
+        conversation = Conversation(
+            messages=messages,
+            tools=tools.functions,
+            template_kwargs=reasoning_variables(self.reasoning.effort) | self.chat_template_kwargs,
+            continue_final_message=history.ends_in_mid_answer,
+            previous_turn=history.turn,
+        )
+        tool_choice, allowed_tools = translate_choice(self.tool_choice)
+        return replace(
+            self.shared_request(conversation),
+            input_param="input",
+            max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
+            max_tokens_param="max_output_tokens",
+            logprobs=self.top_logprobs if self.top_logprobs or INCLUDE_LOGPROBS in self.include else None,
+            tool_choice=tool_choice,
+            allowed_tools=allowed_tools,
+            parallel_tool_calls=self.parallel_tool_calls,
+        )
+
+    def echoed_fields(self, model: ServedModel) -> Json:
+        """Return the parameters that a response object repeats, with the model's defaults filled in."""
+        defaults = model.tokenizer.sampling_defaults
+        return {
+            "model": model.name,
+            "temperature": defaults.get("temperature", 1.0) if self.temperature is None else self.temperature,
+            "top_p": defaults.get("top_p", 1.0) if self.top_p is None else self.top_p,
+            "service_tier": "default",
+            **dict.fromkeys(_ECHOED_FIELDS),
+            **self.model_dump(mode="json", include=set(_ECHOED_FIELDS), exclude_none=True, by_alias=True),
+        }

@@ -1,0 +1,162 @@
+"""The handlers of /v1/responses."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from segue_ingress.errors import ApiError, abbreviate, bad_request
+from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
+from segue_ingress.http.routes import Route
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.events import Event, Finished, Json
+from segue_ingress.inference.generation import Generation, prepare
+from segue_ingress.inference.prompts import tokenize_input
+from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.limits import offload
+from segue_ingress.responses.history import History, load_history
+from segue_ingress.responses.output import ResponseBuilder
+from segue_ingress.responses.records import Record, TenantRecords, new_response_id
+from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
+from segue_ingress.responses.tools import ToolSet
+from segue_ingress.tenants import Tenant
+
+T = TypeVar("T")
+
+_PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
+
+
+async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate a response and store it. Return None if it was streamed."""
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(ResponsesBody)
+    records, response_id = _records(api, exchange, tenant), new_response_id()
+    history = await load_history(records, body.previous_response_id, body.input_items, response_id)
+    generation, history, tools = await _fit_context(exchange, body, history, partial(prepare, api, exchange, tenant))
+    parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
+    builder = ResponseBuilder(response_id, body, parameters, tools)
+    finished = await _generate(exchange, body, generation, builder)
+    # The client may continue on another replica as soon as it sees the end, so the response is stored first.
+    if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):
+        builder.mark_not_stored(reason)
+    if not body.stream:
+        return JsonResponse(builder.response)
+    await _send(exchange, builder.final_event())
+    await exchange.response.end_stream()
+    return None
+
+
+async def _fit_context(
+    exchange: Exchange, body: ResponsesBody, history: History, tokenize: Callable[[InferenceRequest], Awaitable[T]]
+) -> tuple[T, History, ToolSet]:
+    """Translate the request and pass it to `tokenize`. If the client allows it, drop old turns until the rest fits."""
+    small = exchange.memory.is_small
+    tools = await offload(partial(body.tool_set, history), inline=small)
+    while True:
+        request = await offload(partial(body.to_request, history, tools), inline=small)
+        try:
+            return await tokenize(request), history, tools
+        except ApiError as error:
+            may_truncate = body.truncation == "auto" and error.code == "context_length_exceeded"
+            if not may_truncate or (shorter := history.truncated()) is None:
+                raise
+            history = shorter
+
+
+async def _generate(
+    exchange: Exchange, body: ResponsesBody, generation: Generation, builder: ResponseBuilder
+) -> Finished:
+    async def on_event(_choice: int, event: Event) -> None:
+        for stream_event in builder.feed(event):
+            if body.stream:
+                await _send(exchange, stream_event)
+
+    try:
+        (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
+    except ApiError as error:
+        if exchange.response.streaming:
+            await _send(exchange, builder.error_event(error))
+            exchange.errors = ErrorFormat(builder.failed_event, "response.failed")
+        raise
+    return finished
+
+
+async def _send(exchange: Exchange, event: Json) -> None:
+    await exchange.response.send_event(event, event["type"])
+
+
+async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Count the prompt tokens of a request without running it."""
+    tenant = api.authenticate(exchange)
+    body = await exchange.admit(ResponsesBody)
+    model = await api.find_model(body.model)
+    tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
+    records = _records(api, exchange, tenant)
+    history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
+    (prompt,), _, _ = await exchange.run_while_connected(_fit_context(exchange, body, history, tokenize))
+    return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
+
+
+async def retrieve_response(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Return a stored response."""
+    record, query = await _load(api, exchange), exchange.request.query_params
+    if query.get("stream", "false").lower() not in ("false", "0", ""):
+        raise _refusal("stream", "a stored response cannot be streamed again")
+    if INCLUDE_LOGPROBS in query.getlist("include[]") + query.getlist("include"):
+        raise _refusal("include", "log probabilities are not stored")
+    return JsonResponse(record.response)
+
+
+async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """List the items that a stored response answered, including those of earlier turns."""
+    record, query = await _load(api, exchange), exchange.request.query_params
+    order, limit, after = query.get("order") or "desc", query.get("limit") or "20", query.get("after")
+    if order not in ("asc", "desc"):
+        raise _invalid_query("order", order, "asc or desc")
+    if not _PAGE_SIZE.fullmatch(limit):
+        raise _invalid_query("limit", limit, "a number from 1 to 100")
+    items = record.input if order == "asc" else record.input[::-1]
+    if after:
+        ids = [item["id"] for item in items]
+        if after not in ids:
+            raise _invalid_query("after", after, "the id of one of this response's input items")
+        items = items[ids.index(after) + 1 :]
+    page = items[: int(limit)]
+    first_id, last_id = (page[0]["id"], page[-1]["id"]) if page else (None, None)
+    return JsonResponse(
+        {"object": "list", "data": page, "first_id": first_id, "last_id": last_id, "has_more": len(items) > len(page)}
+    )
+
+
+async def delete_response(api: ApiContext, exchange: Exchange) -> JsonResponse:
+    """Delete a stored response. Responses that continued it are not affected."""
+    response_id = exchange.request.path_params["response_id"]
+    await _records(api, exchange, api.authenticate(exchange)).delete(response_id)
+    return JsonResponse({"id": response_id, "object": "response", "deleted": True})
+
+
+async def _load(api: ApiContext, exchange: Exchange) -> Record:
+    return await _records(api, exchange, api.authenticate(exchange)).load(exchange.request.path_params["response_id"])
+
+
+def _records(api: ApiContext, exchange: Exchange, tenant: Tenant) -> TenantRecords:
+    return TenantRecords(api.response_store, tenant.salt, exchange.memory)
+
+
+def _refusal(param: str, reason: str) -> ApiError:
+    return bad_request(f"Unsupported parameter '{param}': {reason}; leave it out.", param, "unsupported_parameter")
+
+
+def _invalid_query(param: str, value: str, expected: str) -> ApiError:
+    return bad_request(f"Invalid '{param}': '{abbreviate(value)}' is not {expected}.", param, "invalid_value")
+
+
+ROUTES: list[Route[ApiContext]] = [
+    Route("POST", "/v1/responses", create_response, ResponsesBody),
+    Route("POST", "/v1/responses/input_tokens", count_input_tokens, ResponsesBody),
+    Route("GET", "/v1/responses/{response_id}", retrieve_response),
+    Route("DELETE", "/v1/responses/{response_id}", delete_response),
+    Route("GET", "/v1/responses/{response_id}/input_items", list_input_items),
+]

@@ -1,0 +1,159 @@
+"""The tools of the Responses API, and their translation to the plain functions that chat templates know.
+
+As in vLLM, a tool in a namespace is shown to the model as `namespace__name`. A custom tool, whose input is free text,
+is shown as a function with the single string parameter `input`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, model_validator
+from pydantic_core import from_json
+
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.text.messages import Tool
+from segue_ingress.tools.constraints import NamedTool, ToolChoice
+
+Name = Annotated[str, Field(min_length=1, max_length=256)]
+
+_CUSTOM_PARAMETERS = {
+    "type": "object",
+    "properties": {"input": {"type": "string"}},
+    "required": ["input"],
+    "additionalProperties": False,
+}
+
+
+class _CallableTool(Body):
+    name: Name
+    description: str | None = None
+    allowed_callers: Annotated[Any, unsupported("only the model can call tools", ["direct"], [])] = None
+    defer_loading: Annotated[Any, unsupported("there is no tool search", False)] = None
+    is_async: Annotated[Any, unsupported("tool calls end the response", False)] = Field(None, alias="async")
+
+
+class ResponsesFunctionTool(_CallableTool):
+    type: Literal["function"]
+    parameters: dict[str, Any] | None = None
+    strict: bool = False
+    output_schema: Metadata = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _explain_chat_layout(cls, data: object) -> object:
+        if isinstance(data, dict) and "function" in data and "name" not in data:
+            raise invalid("only chats nest a tool's fields; put 'name' and 'parameters' beside 'type'")
+        return data
+
+    def as_function(self, name: str) -> Tool:
+        return Tool(name, self.description, self.parameters, self.strict)
+
+
+class CustomToolFormat(Body):
+    type: Literal["text", "grammar"]
+    syntax: Literal["lark", "regex"] | None = None
+    definition: str | None = None
+
+
+class CustomTool(_CallableTool):
+    type: Literal["custom"]
+    format: CustomToolFormat | None = None
+
+    def as_function(self, name: str) -> Tool:
+        description = self.description or ""
+        if self.format and self.format.definition:
+            description += f"\nThe input must follow this grammar:\n{self.format.definition}"
+        return Tool(name, description.strip() or None, _CUSTOM_PARAMETERS)
+
+
+class NamespaceTool(Body):
+    type: Literal["namespace"]
+    name: Name
+    description: Metadata = None
+    tools: Items[Annotated[ResponsesFunctionTool | CustomTool, Field(discriminator="type")]]
+
+
+AnyTool = Annotated[
+    ResponsesFunctionTool | CustomTool | NamespaceTool,
+    Field(discriminator="type"),
+    only_types("function", "custom", "namespace"),
+]
+
+
+class ToolReference(Body):
+    type: Literal["function", "custom"]
+    name: Name
+    namespace: Name | None = None
+
+
+class AllowedToolsChoice(Body):
+    type: Literal["allowed_tools"]
+    mode: Literal["auto", "required"] = "auto"
+    tools: Items[Annotated[ToolReference, only_types("function", "custom")]]
+
+
+AnyToolChoice = Annotated[
+    Literal["auto", "none", "required"] | Annotated[ToolReference | AllowedToolsChoice, Field(discriminator="type")],
+    only_types("function", "custom", "allowed_tools"),
+]
+
+
+@dataclass(frozen=True)
+class CallTarget:
+    """A tool as the client knows it."""
+
+    name: str
+    namespace: str | None = None
+    custom: bool = False
+
+
+class ToolSet:
+    """The tools of one request. A later definition replaces an earlier one of the same name."""
+
+    def __init__(self, tools: Iterable[AnyTool]) -> None:
+        functions: dict[str, Tool] = {}
+        self._targets: dict[str, CallTarget] = {}
+        for entry in tools:
+            namespace, members = (entry.name, entry.tools) if isinstance(entry, NamespaceTool) else (None, [entry])
+            for tool in members:
+                name = function_name(tool.name, namespace)
+                functions[name] = tool.as_function(name)
+                self._targets[name] = CallTarget(tool.name, namespace, isinstance(tool, CustomTool))
+        self.functions = list(functions.values())
+
+    def target(self, name: str) -> CallTarget:
+        """Return the tool behind one of `functions`."""
+        return self._targets[name]
+
+
+def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | None]:
+    """Return the `tool_choice` and `allowed_tools` of an `InferenceRequest`."""
+    if isinstance(choice, AllowedToolsChoice):
+        return choice.mode, [function_name(tool.name, tool.namespace) for tool in choice.tools]
+    if isinstance(choice, ToolReference):
+        return NamedTool(function_name(choice.name, choice.namespace)), None
+    return choice, None
+
+
+def function_name(name: str, namespace: str | None) -> str:
+    """Return the name under which the model knows a tool."""
+    return f"{namespace}__{name}" if namespace else name
+
+
+def custom_arguments(text: str) -> str:
+    """Wrap a custom tool's input as function arguments."""
+    return json.dumps({"input": text}, ensure_ascii=False)
+
+
+def custom_input(arguments: str) -> str:
+    """Unwrap a custom tool's input, which may be cut short. Arguments of another shape are returned as they are."""
+    try:
+        parsed = from_json(arguments, allow_partial="trailing-strings")
+    except ValueError:
+        return arguments
+    text = parsed.get("input") if isinstance(parsed, dict) else None
+    return text if isinstance(text, str) else arguments

@@ -1,0 +1,162 @@
+"""Build the ingress from its components, keep its readiness current and shut it down gracefully."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from segue.models.errors import ModelError
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.errors import StartError
+from segue.service.lifecycle import Service
+from segue.service.logs import get_logger
+from segue.tunnel import Registry
+from segue_ingress.app import build_app
+from segue_ingress.http.server import HttpServer
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.limits import MemoryBudget, pin_mmap_threshold
+from segue_ingress.metrics import RequestMetrics
+from segue_ingress.settings import IngressSettings, paths_by_name
+from segue_ingress.tenants import Tenants
+from segue_ingress.tenants.keys_file import KeysFileError
+from segue_ingress.text.model_files import ModelFilesError, find_model_folder
+from segue_ingress.text.token_cache import TokenCache
+from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.upstream.model_directory import ModelDirectory
+from segue_ingress.upstream.response_store import ResponseStoreClient
+from segue_ingress.upstream.router_client import RouterClient
+from segue_ingress.upstream.router_tunnels import RouterTunnels
+
+_ABORT_MARGIN_S = 1.0  # The end of the grace period is reserved for sending errors to unfinished requests.
+_STATUS_INTERVAL_S = 1.0
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Ingress:
+    """The components of a running ingress."""
+
+    api: ApiContext
+    tunnels: RouterTunnels
+    registry: Registry
+    server: HttpServer
+
+    async def report_status(self, service: Service) -> None:
+        """Update readiness and the memory gauges until cancelled."""
+        api = self.api
+        while True:
+            reason = None
+            if not self.tunnels.any_up:
+                reason = "no router is connected"
+            elif not api.directory.list_models():
+                reason = "no model is served"
+            if api.not_ready_reason not in (reason, "stopping"):
+                api.not_ready_reason = reason
+                await service.set_ready(reason)
+            api.metrics.counters.token_cache_bytes = api.token_cache.size_bytes
+            api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STATUS_INTERVAL_S):
+                    await self.tunnels.wait_for_change()
+
+    async def drain(self, grace_s: float) -> None:
+        """Stop accepting connections and let running requests finish. Fail those that outlast `grace_s`."""
+        self.api.not_ready_reason = "stopping"
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace_s
+        # Load balancers keep sending requests until they notice that the ingress is not ready.
+        await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
+        self.server.stop()
+        if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
+            log.warning("shutdown grace period is over; aborting requests", requests=self.api.metrics.counters.running)
+            self.api.abort_requests.set()
+            await self.server.wait_stopped(max(0.1, deadline - loop.time()))
+
+
+async def build(settings: IngressSettings, service: Service) -> None:
+    """Start the ingress in its own process. This is the callback for `segue.service.lifecycle.main`."""
+    pin_mmap_threshold()
+    await assemble(settings, service)
+
+
+async def assemble(settings: IngressSettings, service: Service) -> Ingress:
+    """Create and start all components under the supervision of `service`.
+
+    Raises:
+        StartError: If a model or keys file is unusable, the port is taken or the catalog is unavailable.
+    """
+    tenants = _load_tenants(settings)
+    tokenizers = await _load_tokenizers(settings)
+    registry = await service.enter(Registry())
+    tunnels = RouterTunnels(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
+    catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
+    api = ApiContext(
+        settings=settings,
+        metrics=RequestMetrics(service.metrics.registry),
+        memory=MemoryBudget(int(settings.request_memory_bytes)),
+        directory=ModelDirectory(catalog, tokenizers, settings.models_refresh_s),
+        router_client=RouterClient(
+            tunnels,
+            router_wait_s=settings.router_wait_s,
+            max_router_losses=settings.max_router_losses,
+            slice_tokens=settings.output_slice_tokens,
+        ),
+        response_store=ResponseStoreClient(catalog),
+        token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
+        grammars=await service.enter(aclosing(GrammarCompiler())),
+        tenants=tenants,
+    )
+    server = HttpServer(build_app(api), settings.listen, settings.max_requests)
+    ingress = Ingress(api, tunnels, registry, server)
+
+    service.metrics.export("", api.metrics.counters)
+    service.metrics.export("router_tunnels", tunnels.counters)
+    service.metrics.export("upstream", api.router_client.counters)
+    service.metrics.export("models", api.directory.counters)
+    service.metrics.export("response_store", api.response_store.counters)
+    service.metrics.export("keys", tenants.key_counters)
+    service.metrics.export("rate_limited", tenants.rate_limit_counters)
+
+    service.spawn(tenants.run(), "keys file reload")
+    service.spawn(tunnels.run(), "router tunnels")
+    await api.directory.load(settings.catalog_wait_s, settings.catalog)
+    service.spawn(api.directory.run(), "model refresh")
+    service.on_drain(ingress.drain)
+    service.spawn(server.run(), "http server")
+    await server.wait_started()
+    service.spawn(ingress.report_status(service), "readiness")
+    log.info("listening", listen=server.target, models=",".join(sorted(tokenizers)))
+    return ingress
+
+
+def _load_tenants(settings: IngressSettings) -> Tenants:
+    try:
+        return Tenants(settings.tenant_secret_bytes, settings.keys_file)
+    except KeysFileError as error:
+        raise StartError(str(error), remedy="correct it, or write a new one with `segue keys create`") from None
+
+
+async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenizer]:
+    sources, templates = paths_by_name(settings.models), paths_by_name(settings.chat_template)
+    if unknown := templates.keys() - sources.keys():
+        raise StartError(
+            f"chat_template names {min(unknown)!r}, which is not in `models`", remedy="correct either setting"
+        )
+    tokenizers = {}
+    for name, source in sources.items():
+        template = Path(templates[name]) if name in templates else None
+        try:
+            folder = await asyncio.to_thread(find_model_folder, source)
+            tokenizers[name] = await asyncio.to_thread(
+                ModelTokenizer.load, name, folder, template, settings.chat_template_date
+            )
+        except ModelError as error:
+            raise StartError(error.problem, remedy=error.remedy) from None
+        except ModelFilesError as error:
+            raise StartError(f"model {name} cannot be loaded: {error}", remedy="correct the setting `models`") from None
+    return tokenizers

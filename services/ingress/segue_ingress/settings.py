@@ -1,0 +1,134 @@
+"""Ingress configuration. `segue.service.settings` loads it from flags, the environment and a TOML file."""
+
+from __future__ import annotations
+
+from datetime import date
+from pathlib import Path
+from typing import Annotated, ClassVar, Self
+
+from pydantic import AfterValidator, ByteSize, Field, SecretStr, model_validator
+
+from segue.continuation.tenancy import SECRET_BYTES
+from segue.service.settings import Address, Group, ServiceSettings, is_loopback
+
+LIMITS = Group("Request limits")
+TOKEN_CACHE = Group("Token cache (keeps a chat's token ids stable across turns)")
+UPSTREAM = Group("Router and catalog connections")
+
+
+def _check_named_path(value: str) -> str:
+    name, separator, path = value.partition("=")
+    if not (separator and name and path):
+        raise ValueError("expected NAME=PATH, such as smollm2=/models/smollm2")
+    return value
+
+
+def _check_secret(value: SecretStr) -> SecretStr:
+    try:
+        size = len(bytes.fromhex(value.get_secret_value()))
+    except ValueError:
+        size = -1
+    if size != SECRET_BYTES:
+        raise ValueError(
+            f"expected {SECRET_BYTES} bytes as {2 * SECRET_BYTES} hex digits, such as `openssl rand -hex 32` prints"
+        )
+    return value
+
+
+NamedPath = Annotated[str, AfterValidator(_check_named_path)]
+"""A string of the form NAME=PATH."""
+
+
+def paths_by_name(values: tuple[str, ...]) -> dict[str, str]:
+    """Convert NAME=PATH values to a mapping. The last value for a name wins."""
+    return {name: path for name, _, path in (value.partition("=") for value in values)}
+
+
+class IngressSettings(ServiceSettings):
+    """The OpenAI-compatible HTTP API of a Segue cluster."""
+
+    service: ClassVar[str] = "ingress"
+    SHARED: ClassVar[frozenset[str]] = ServiceSettings.SHARED | {"tenant_secret"}
+
+    listen: Address = Field("127.0.0.1:8000", description="Address of the HTTP API; port 0 picks a free port")
+    routers: tuple[Address, ...] = Field(
+        min_length=1, description="Routers as HOST:PORT; the ingress connects to every address of each host"
+    )
+    catalog: Address = Field(description="Address of the catalog")
+    models: tuple[NamedPath, ...] = Field(
+        min_length=1,
+        description="Models to serve as NAME=FOLDER or NAME=OWNER/REPO[@REVISION]; only tokenizer files are downloaded",
+    )
+    chat_template: tuple[NamedPath, ...] = Field(
+        (), description="Jinja chat templates that override the models' own, as NAME=FILE"
+    )
+    chat_template_date: date | None = Field(
+        None, description="Date that chat templates see, as YYYY-MM-DD; if unset, dated prompts change at midnight"
+    )
+    tenant_secret: Annotated[SecretStr, AfterValidator(_check_secret)] = Field(
+        description="64 hex digits from which tenant cache salts are derived; changing it invalidates all KV cache"
+    )
+    keys_file: Path | None = Field(
+        None,
+        description="API keys and rate limits from `segue keys`, reloaded on change; if unset, no key is required",
+    )
+    cors_origins: tuple[str, ...] = Field(
+        (), description="Origins whose web pages may call the API, such as https://app.example, or * for all"
+    )
+
+    request_deadline_s: Annotated[float, LIMITS] = Field(
+        600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"
+    )
+    max_requests: Annotated[int, LIMITS] = Field(
+        1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"
+    )
+    max_body_bytes: Annotated[ByteSize, LIMITS] = Field(
+        ByteSize(8 << 20), ge=1_024, description="Maximum size of a request body"
+    )
+    request_memory_bytes: Annotated[ByteSize, LIMITS] = Field(
+        ByteSize(192 << 20),
+        ge=1 << 20,
+        description="Memory for the bodies and prompts of all requests in flight; further requests get 429",
+    )
+    client_stall_timeout_s: Annotated[float, LIMITS] = Field(
+        30.0, gt=0, le=3_600, description="Cancel a request whose client reads nothing for this many seconds"
+    )
+
+    token_cache_bytes: Annotated[ByteSize, TOKEN_CACHE] = Field(
+        ByteSize(8 << 20), ge=0, description="Capacity per tenant and model, at 4 bytes per token; 0 disables it"
+    )
+    token_cache_max_tenants: Annotated[int, TOKEN_CACHE] = Field(
+        256, ge=1, description="Maximum cached (tenant, model) pairs; the least recently used pair is evicted"
+    )
+
+    models_refresh_s: Annotated[float, UPSTREAM] = Field(
+        3.0, gt=0, le=300, description="Seconds between polls of the catalog's model list"
+    )
+    catalog_wait_s: Annotated[float, UPSTREAM] = Field(
+        60.0, gt=0, description="Seconds to wait for the catalog at startup before exiting with an error"
+    )
+    dns_refresh_s: Annotated[float, UPSTREAM] = Field(
+        5.0, gt=0, le=3_600, description="Seconds between DNS lookups of the router hostnames"
+    )
+    output_slice_tokens: Annotated[int, UPSTREAM] = Field(
+        1_024, ge=1, description="Output tokens for which KV cache is reserved at a time; longer answers run in slices"
+    )
+    router_wait_s: Annotated[float, UPSTREAM] = Field(
+        5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"
+    )
+    max_router_losses: Annotated[int, UPSTREAM] = Field(
+        5, ge=0, le=100, description="Maximum number of times that a request fails over to another router"
+    )
+
+    @property
+    def tenant_secret_bytes(self) -> bytes:
+        return bytes.fromhex(self.tenant_secret.get_secret_value())
+
+    @model_validator(mode="after")
+    def _check_api_keys(self) -> Self:
+        if not (self.keys_file or self.insecure or is_loopback(self.listen)):
+            raise ValueError(
+                f"refusing to listen on {self.listen} without API keys: set keys_file (see `segue keys create`), "
+                "or pass --insecure if everyone on the network may use the API"
+            )
+        return self

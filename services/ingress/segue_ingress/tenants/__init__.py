@@ -1,0 +1,10 @@
+"""API keys, the tenants that own them, and the tenants' rate limits (docs/api/tenants.md).
+
+- `keys_file` parses the file that `segue keys` writes.
+- `quota` counts one tenant's requests and tokens against its limits.
+- `registry` authenticates requests and reloads the file when it changes.
+"""
+
+from segue_ingress.tenants.registry import Tenant, Tenants
+
+__all__ = ["Tenant", "Tenants"]

@@ -1,0 +1,136 @@
+"""Authenticate API keys, map them to tenants, and follow changes to the keys file.
+
+Tenants never share KV cache. Each has a secret salt that seeds the hashes of its prefixes, derived from the tenant id
+and the cluster's secret (`segue.continuation.tenancy`), so rotating keys keeps the cache. Salts are never logged or
+sent to clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.counters import counter, gauge
+from segue.service.logs import get_logger
+from segue_ingress.errors import ApiError
+from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, key_digest, parse, read_text
+from segue_ingress.tenants.quota import Quota, RateLimitCounters
+
+_RELOAD_INTERVAL_S = 1.0
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Tenant:
+    """The owner of a request, with the salt that isolates its KV cache."""
+
+    id: str
+    salt: str = field(repr=False)
+
+
+@dataclass
+class KeyCounters:
+    """Exported as `segue_ingress_keys_*`."""
+
+    active: int = gauge("API keys that are accepted")
+    reloads: int = counter("Changes to the keys file that were applied")
+    stale: int = gauge("1 while the keys file is unusable and the last valid keys stay in use")
+
+
+class Tenants:
+    """The tenants of all configured API keys, and their quotas.
+
+    Args:
+        secret: The cluster's secret.
+        path: The keys file. None disables authentication and assigns every request to tenant `default`. No content
+            of a file has that effect.
+        clock: Returns monotonic seconds for the rate limits.
+
+    Raises:
+        IdentityError: If the secret is not 32 bytes long.
+        KeysFileError: If the file is unreadable or invalid.
+    """
+
+    def __init__(self, secret: bytes, path: Path | None, clock: Callable[[], float] = time.monotonic) -> None:
+        self.key_counters = KeyCounters()
+        self.rate_limit_counters = RateLimitCounters()
+        self._secret = secret
+        self._path = path
+        self._default = Tenant(DEFAULT_TENANT, salt(DEFAULT_TENANT, secret))
+        # Comparing digests keeps the lookup time from revealing how much of a guessed key is correct.
+        self._by_key_digest: dict[str, Tenant] = {}
+        # A quota outlives its tenant's keys, so revoking a key and creating another does not reset the usage.
+        self._quotas: dict[str, Quota] = defaultdict(lambda: Quota(self.rate_limit_counters, clock))
+        self._applied_text = ""
+        self._reported_problem = ""
+        if path is not None:
+            self._applied_text = read_text(path)
+            self._apply(parse(path, self._applied_text))
+
+    def authenticate(self, authorization: str | None, x_api_key: str | None = None) -> Tenant:
+        """Return the tenant for a request's Authorization and x-api-key headers.
+
+        Some clients fill one header with a placeholder, so either may hold the key; Authorization is tried first.
+        Without a keys file any header is accepted, because clients always send one.
+
+        Raises:
+            ApiError: 401 if the key is missing or unknown.
+        """
+        if self._path is None:
+            return self._default
+        scheme, _, token = (authorization or "").partition(" ")
+        bearer = token.strip() if scheme.lower() == "bearer" else None
+        for key in (bearer, x_api_key):
+            if key and (tenant := self._by_key_digest.get(key_digest(key))):
+                return tenant
+        problem = "is unknown or revoked" if bearer or x_api_key else "is missing"
+        message = f"The API key {problem}: send a valid one as `Authorization: Bearer KEY` or `x-api-key: KEY`."
+        raise ApiError(401, message, code="invalid_api_key")
+
+    def quota(self, tenant: Tenant) -> Quota:
+        return self._quotas[tenant.id]
+
+    async def run(self) -> None:
+        """Reload the keys file periodically until cancelled.
+
+        Reading the path and comparing the content notices every kind of update, including the symlink swap with which
+        Kubernetes updates a Secret. File notifications and modification times do not.
+        """
+        while True:
+            await asyncio.sleep(_RELOAD_INTERVAL_S)
+            await self.reload()
+
+    async def reload(self) -> None:
+        """Apply the keys file if it has changed. If it is unusable, keep the current keys and log the problem once."""
+        if self._path is None:
+            return
+        problem = ""
+        try:
+            text = await asyncio.to_thread(read_text, self._path)
+            if text != self._applied_text:
+                self._apply(await asyncio.to_thread(parse, self._path, text))
+                self._applied_text = text
+                self.key_counters.reloads += 1
+        except KeysFileError as error:
+            problem = str(error)
+            if problem != self._reported_problem:
+                log.error("the last valid API keys stay in use", reason=problem, remedy="correct the keys file")
+        self._reported_problem = problem
+        self.key_counters.stale = int(bool(problem))
+
+    def _apply(self, file: KeysFile) -> None:
+        tenants = {name: Tenant(name, salt(name, self._secret)) for name in set(file.keys.values())}
+        self._by_key_digest = {digest: tenants[name] for digest, name in file.keys.items()}
+        for name in tenants:
+            self._quotas[name].set_limits(file.limits_of(name))
+        self.key_counters.active = len(file.keys)
+        log.info("API keys loaded", path=str(self._path), keys=len(file.keys), tenants=len(tenants))
+        if file.plaintext_keys:
+            remedy = "any change made with `segue keys` replaces them with their digests"
+            log.warning("the keys file contains plaintext API keys", count=file.plaintext_keys, remedy=remedy)

@@ -1,0 +1,132 @@
+"""Render a model's Jinja chat template like transformers' `apply_chat_template`, without importing transformers.
+
+The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
+was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date, datetime
+from typing import Any
+
+import jinja2
+import jinja2.ext
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from segue_ingress.errors import bad_request
+from segue_ingress.text.control_tokens import MARK, restore_marks
+
+_MAX_CHARACTERS = 10 << 20
+
+
+class TemplateRenderError(ValueError):
+    """The template failed on a conversation, for example because its roles do not alternate."""
+
+
+class InvalidTemplateError(ValueError):
+    """The template has a syntax error."""
+
+
+class JinjaTemplate:
+    """A compiled chat template.
+
+    Args:
+        source: The Jinja source.
+        special_tokens: Template variables such as `bos_token`, and their text.
+        today: The date that `strftime_now` formats, or None for the current time.
+
+    Raises:
+        InvalidTemplateError: If the source does not compile.
+    """
+
+    def __init__(self, source: str, special_tokens: Mapping[str, str], today: date | None = None) -> None:
+        self._today = today
+        self.source = source
+        self._special_tokens = dict(special_tokens)
+        try:
+            self._template = _ENVIRONMENT.from_string(source)
+        except jinja2.TemplateSyntaxError as error:
+            raise InvalidTemplateError(f"line {error.lineno}: {error.message}") from error
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        add_generation_prompt: bool,
+        tools: Sequence[Mapping[str, Any]] | None = None,
+        variables: Mapping[str, Any] | None = None,
+    ) -> str:
+        """Return the conversation as text. `add_generation_prompt` appends the start of an assistant turn.
+
+        Raises:
+            TemplateRenderError: If the template rejects the conversation.
+            ApiError: 400 if one of the client's `variables` would replace one that the server sets.
+        """
+        variables = variables or {}
+        own = {
+            "messages": messages,
+            "tools": tools,
+            "add_generation_prompt": add_generation_prompt,
+            "strftime_now": self._strftime_now,
+            **self._special_tokens,
+        }
+        if reserved := variables.keys() & {*own, *_ENVIRONMENT.globals}:
+            message = f"The template variable {min(reserved)!r} is set by the server: remove it."
+            raise bad_request(message, "chat_template_kwargs", "invalid_value")
+        try:
+            return _join_bounded(self._template.generate({"documents": None, **variables, **own}))
+        except Exception as error:  # A template can raise anything when it meets data of an unexpected shape.
+            raise TemplateRenderError(str(error).replace(MARK, "") or type(error).__name__) from error
+
+    def _strftime_now(self, pattern: str) -> str:
+        return (self._today or datetime.now()).strftime(pattern)  # transformers also uses local time.
+
+
+def _join_bounded(pieces: Iterable[str]) -> str:
+    """Join a template's output, which can far exceed its input if it repeats a variable for each message."""
+    kept, length = [], 0
+    for piece in pieces:
+        length += len(piece)
+        if length > _MAX_CHARACTERS:
+            raise ValueError(f"the prompt has more than {_MAX_CHARACTERS} characters: shorten it")
+        kept.append(piece)
+    return "".join(kept)
+
+
+class _GenerationBlock(jinja2.ext.Extension):
+    """Accept `{% generation %}` blocks, which only matter in training, and render their content unchanged."""
+
+    tags = {"generation"}  # noqa: RUF012  (the base class declares it as an instance variable)
+
+    def parse(self, parser: jinja2.parser.Parser) -> list[jinja2.nodes.Node]:
+        next(parser.stream)
+        return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+
+
+def _raise_exception(message: str) -> None:
+    raise jinja2.TemplateError(message)
+
+
+def _tojson(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    text = json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+    return restore_marks(text) if ensure_ascii else text
+
+
+def _environment() -> ImmutableSandboxedEnvironment:
+    environment = ImmutableSandboxedEnvironment(
+        trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationBlock, jinja2.ext.loopcontrols]
+    )
+    environment.filters["tojson"] = _tojson
+    environment.globals["raise_exception"] = _raise_exception
+    return environment
+
+
+_ENVIRONMENT = _environment()

@@ -1,0 +1,95 @@
+"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from segue_ingress.errors import abbreviate, bad_request
+from segue_ingress.text.chat_prompt import ChatPrompt
+from segue_ingress.text.chat_template import ChatTemplate
+from segue_ingress.text.messages import Tool
+from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.tools.constraints import Constraint, JsonSchema, NamedTool, ToolChoice
+from segue_ingress.tools.formats import (
+    CALL_FORMATS,
+    MISTRAL_7B,
+    MISTRAL_NEMO,
+    REASONING_FORMATS,
+    CallFormat,
+    ReasoningFormat,
+)
+from segue_ingress.tools.plan import OutputPlan
+
+# Templates write names without escaping them.
+_TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
+_PROMPT_END_CHARACTERS = 64
+
+
+def plan_output(
+    tokenizer: ModelTokenizer,
+    prompt: ChatPrompt,
+    *,
+    tool_choice: ToolChoice,
+    allowed_tools: Sequence[str] | None,
+    parallel: bool,
+    constraint: Constraint | None,
+) -> OutputPlan:
+    """Plan the answers to a chat prompt.
+
+    Raises:
+        ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
+    """
+    assert tokenizer.template is not None
+    tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
+    call_format = _call_format(tokenizer.template)
+    reasoning = _reasoning_format(tokenizer.template, prompt)
+    markers = (call_format.markers if tools else []) + ([reasoning.start, reasoning.end] if reasoning else [])
+    ids = {marker: tokenizer.backend.token_to_id(marker) for marker in markers if marker}
+    return OutputPlan(
+        constraint=constraint,
+        tools=tools,
+        forced=tool_choice not in ("auto", "none"),
+        parallel=parallel and not isinstance(tool_choice, NamedTool),
+        call_format=call_format,
+        reasoning=reasoning,
+        marker_ids={marker: token for marker, token in ids.items() if token is not None},
+    )
+
+
+def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence[str] | None) -> dict[str, JsonSchema]:
+    schemas = {tool.name: JsonSchema(tool.parameters or {}, tool.strict) for tool in tools}
+    for name in schemas:
+        if not _TOOL_NAME.fullmatch(name):
+            message = f"The tool name {abbreviate(name)!r} is invalid: use up to 256 letters, digits, '_' or '-'."
+            raise bad_request(message, "tools", "invalid_value")
+    if isinstance(choice, NamedTool):
+        allowed = [choice.name]
+    if allowed is not None:
+        if missing := set(allowed) - schemas.keys():
+            message = f"'tool_choice' names {abbreviate(min(missing))!r}: add it to 'tools', which has {list(schemas)}."
+            raise bad_request(message, "tool_choice", "invalid_value")
+        schemas = {name: schemas[name] for name in allowed}
+    if choice == "required" and not schemas:
+        raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
+    return {} if choice == "none" else schemas
+
+
+def _call_format(template: ChatTemplate) -> CallFormat:
+    call_format = CALL_FORMATS[template.call_format]
+    return MISTRAL_7B if call_format is MISTRAL_NEMO and MISTRAL_7B.opening in template.source else call_format
+
+
+def _reasoning_format(template: ChatTemplate, prompt: ChatPrompt) -> ReasoningFormat | None:
+    """Return the markers that the answer may still contain. Those in earlier messages do not count."""
+    markers = next((m for m in REASONING_FORMATS if m.start in template.source or m.end in template.source), None)
+    if markers is None:
+        return None
+    conversation = prompt.conversation
+    if conversation.continue_final_message and (begun := conversation.messages[-1].content.lstrip()):
+        return replace(markers, start="") if begun.startswith(markers.start) and markers.end not in begun else None
+    prompt_end = prompt.text[-_PROMPT_END_CHARACTERS:].rstrip()
+    if prompt_end.endswith(markers.end):
+        return None  # Templates switch thinking off by writing an empty block.
+    return replace(markers, start="") if prompt_end.endswith(markers.start) else markers

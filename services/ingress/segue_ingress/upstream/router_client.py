@@ -1,0 +1,312 @@
+"""Run a generation request on a router, and fail over to another router without breaking the token stream.
+
+Each request is one route (a logical stream) on a multiplexed tunnel to a router. If the route or tunnel breaks, the
+request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
+Every submission has a `generate` span, which links to the span of the submission before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+
+import grpc
+from google.protobuf.message import DecodeError
+from opentelemetry.trace import Span
+
+from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
+from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
+from segue.counters import counter, gauge
+from segue.service import telemetry
+from segue.service.logs import get_logger
+from segue.tunnel import (
+    ChannelFullError,
+    CloseReason,
+    PayloadTooLargeError,
+    Route,
+    RouteClosedError,
+    TooManyRoutesError,
+    Tunnel,
+    TunnelClosedError,
+)
+from segue_ingress import errors
+from segue_ingress.upstream.progress import DeliveryGapError, Progress, TokenBatch
+from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
+
+TokenCallback = Callable[[TokenBatch], Awaitable[bool]]
+"""Receives new tokens in order. Returning False stops the generation."""
+
+# The router enforces the deadline too. The slack lets its more specific error arrive first.
+_DEADLINE_SLACK_S = 0.5
+_FULL_RETRY_RANGE_S = (0.05, 0.45)
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class GenerationResult:
+    """How a successful generation was served."""
+
+    usage: Usage | None
+    attempts: Sequence[AttemptReport]
+    """The runs on workers that delivered tokens, in order, across all routers."""
+    routers_used: int
+    """One plus the number of failovers."""
+
+
+@dataclass
+class SharedPrompt:
+    """Lets the choices of one prompt share its KV cache pages. Pass the same instance to `generate` for each.
+
+    The first choice computes the prompt. The others wait for its first token, and then ask for the same worker.
+    """
+
+    claimed: bool = False
+    computed: asyncio.Event = field(default_factory=asyncio.Event)
+    worker: str = ""
+    logprobs: Sequence[TokenLogprobs] = ()
+
+
+@dataclass
+class RouterClientCounters:
+    """Exported as `segue_ingress_upstream_*`."""
+
+    submissions: int = counter("Requests submitted to a router, including resubmissions and slices")
+    slices: int = counter("Slices of long outputs, not counting the first of each request")
+    resubmissions: int = counter("Requests resubmitted after the loss of a router")
+    cancels: int = counter("Cancellations sent to a router")
+    duplicate_tokens: int = counter("Tokens dropped because they had already been delivered")
+    slow_clients: int = counter("Streams dropped because the client read too slowly")
+    active: int = gauge("Generations in progress")
+
+
+class _RouterLostError(Exception):
+    """The route ended before the request did, or the router violated the protocol."""
+
+
+class _RouterFullError(Exception):
+    """The router or its tunnel has no capacity for another request."""
+
+
+class _SliceTooLongError(Exception):
+    """No worker can hold the slice, which must be submitted again with fewer tokens."""
+
+
+class _SubmissionSpans:
+    """The `generate` spans of one request."""
+
+    def __init__(self) -> None:
+        self._previous: tuple[Span, ...] = ()
+
+    @contextmanager
+    def submitting(self, progress: Progress) -> Iterator[None]:
+        attributes: telemetry.Attributes = {
+            "segue.request_id": progress.request.request_id,
+            "segue.resumed_at": len(progress.delivered),
+        }
+        with telemetry.span("generate", attributes, links=self._previous) as span:
+            self._previous = (span,)
+            yield
+
+
+class RouterClient:
+    """Submit generation requests to the connected routers.
+
+    Args:
+        tunnels: The connections to the routers.
+        router_wait_s: Maximum wait for a connection when no router is connected.
+        max_router_losses: Maximum number of failovers per request.
+        slice_tokens: Maximum output tokens of one submission.
+    """
+
+    def __init__(
+        self, tunnels: RouterTunnels, *, router_wait_s: float, max_router_losses: int, slice_tokens: int
+    ) -> None:
+        self.counters = RouterClientCounters()
+        self._tunnels = tunnels
+        self._router_wait_s = router_wait_s
+        self._max_router_losses = max_router_losses
+        self._slice_tokens = slice_tokens
+
+    async def generate(
+        self, request: GenerationRequest, on_tokens: TokenCallback, shared_prompt: SharedPrompt | None = None
+    ) -> GenerationResult:
+        """Run `request` and pass each token to `on_tokens` exactly once.
+
+        The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
+        output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
+        router and its worker.
+
+        Raises:
+            ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
+        """
+        shared = shared_prompt or SharedPrompt()
+        if shared.claimed:
+            await shared.computed.wait()  # The first choice's deadline bounds this wait.
+            request = _following(request, shared)
+        shared.claimed = True
+        progress, spans = Progress(request, self._slice_tokens), _SubmissionSpans()
+
+        async def on_batch(batch: TokenBatch) -> bool:
+            if not shared.computed.is_set():
+                shared.worker = progress.attempts[-1].worker if progress.attempts else ""
+                shared.logprobs = batch.prompt_logprobs
+                shared.computed.set()
+            elif shared.logprobs and len(progress.delivered) == len(batch.tokens):
+                batch = replace(batch, prompt_logprobs=shared.logprobs)
+            return await on_tokens(batch)
+
+        self.counters.active += 1
+        try:
+            while await self._run_slice(progress, spans, on_batch) and progress.next_slice():
+                self.counters.slices += 1
+        finally:
+            shared.computed.set()
+            self.counters.active -= 1
+            self.counters.duplicate_tokens += progress.duplicate_tokens
+        return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
+
+    async def _run_slice(self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback) -> bool:
+        """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation."""
+        timeout_s = progress.request.deadline_ms / 1_000
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
+                return await self._run_with_failover(progress, spans, on_tokens, deadline)
+        except TimeoutError:
+            if timeout.expired():
+                raise errors.deadline_exceeded(timeout_s) from None
+            raise
+
+    async def _run_with_failover(
+        self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, deadline: float
+    ) -> bool:
+        tunnel: Tunnel | None = None
+        lost_router = False
+        while not progress.slice_finished:
+            if (losses := progress.routers_used - 1) > self._max_router_losses:
+                raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
+            try:
+                tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel)
+            except NoRouterError as error:
+                raise errors.unavailable(f"No router is connected: {error}.") from None
+            self.counters.submissions += 1
+            if lost_router:
+                self.counters.resubmissions += 1
+            try:
+                with spans.submitting(progress):
+                    route = await self._submit(tunnel, progress, deadline)
+                    return await self._receive_deliveries(route, progress, on_tokens)
+            except _SliceTooLongError:
+                continue
+            except (_RouterLostError, TunnelClosedError) as error:
+                log.warning(
+                    "request lost its router",
+                    request_id=progress.request.request_id,
+                    delivered=len(progress.delivered),
+                    reason=str(error),
+                )
+                progress.router_lost()
+                lost_router = True
+            except _RouterFullError as error:
+                if not progress.delivered:
+                    raise errors.overloaded(str(error), 1.0) from None
+                # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
+                await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
+        return True
+
+    async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float) -> Route:
+        remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
+        message = AttachMessage(submit=progress.submission(remaining_ms))
+        trace = message.submit.request.trace
+        trace.traceparent, trace.tracestate = telemetry.inject()
+        try:
+            return await tunnel.open(message.SerializeToString())
+        except PayloadTooLargeError as error:
+            raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
+        except (ChannelFullError, TooManyRoutesError) as error:
+            raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
+
+    async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> bool:
+        """Read the route until the slice ends (True) or `on_tokens` stops it (False), then close the route."""
+        ended_at_router = False
+        delivered_before = len(progress.delivered)
+        try:
+            while True:
+                delivery = AttachMessage.FromString(await route.receive()).delivery
+                match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
+                    case "tokens":
+                        batch = progress.add_delivery(delivery.tokens)
+                        if batch.tokens and not await on_tokens(batch):
+                            return False
+                    case "completed":
+                        ended_at_router = True
+                        progress.update_usage(delivery.completed.usage)
+                        return True
+                    case "error":
+                        ended_at_router = True
+                        too_long = _STATUS_CODES.get(delivery.error.code) is grpc.StatusCode.OUT_OF_RANGE
+                        if too_long and progress.shorten_slices():
+                            raise _SliceTooLongError
+                        raise _to_api_error(delivery.error, progress.request)
+                    case "cancelled":
+                        ended_at_router = True
+                        raise errors.cancelled_by_operator()
+        except RouteClosedError as error:
+            ended_at_router = True
+            raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
+        except (DecodeError, DeliveryGapError) as error:
+            raise _RouterLostError(str(error)) from None
+        finally:
+            if not ended_at_router:
+                self._send_cancel(route, progress.request.request_id)
+            route.close(CloseReason.DONE if ended_at_router else CloseReason.CANCELLED)
+
+    def _classify_close(self, error: RouteClosedError, *, received_tokens: bool) -> Exception:
+        if error.closed.reason is not CloseReason.RESOURCE_EXHAUSTED:
+            return _RouterLostError(str(error))
+        if not received_tokens and error.closed.by_peer:
+            return _RouterFullError("The router has no room for another request.")
+        # The route's buffer overflowed because the HTTP client did not keep up.
+        self.counters.slow_clients += 1
+        return errors.slow_client()
+
+    def _send_cancel(self, route: Route, request_id: str) -> None:
+        self.counters.cancels += 1
+        message = AttachMessage(cancel=CancelRequest(request_id=request_id))
+        with suppress(RouteClosedError, ChannelFullError):  # Closing the route also cancels the request.
+            route.try_send(message.SerializeToString())
+
+
+def _following(request: GenerationRequest, shared: SharedPrompt) -> GenerationRequest:
+    """Return a copy of a later choice's request that reuses the work of the first choice."""
+    follower = GenerationRequest()
+    follower.CopyFrom(request)
+    follower.preferred_worker = shared.worker
+    if shared.logprobs:
+        follower.sampling.prompt_logprobs = 0
+    return follower
+
+
+def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:
+    """Map a router's gRPC status code to an HTTP error."""
+    retry_after_s = error.retry_after_ms / 1_000 or 1.0
+    match _STATUS_CODES.get(error.code):
+        case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.FAILED_PRECONDITION:
+            return errors.bad_request(error.message)
+        case grpc.StatusCode.OUT_OF_RANGE:
+            return errors.bad_request(error.message, code="context_length_exceeded")
+        case grpc.StatusCode.NOT_FOUND:
+            return errors.model_not_found(request.model, "is not served now")
+        case grpc.StatusCode.RESOURCE_EXHAUSTED:
+            return errors.overloaded(error.message, retry_after_s)
+        case grpc.StatusCode.UNAVAILABLE:
+            return errors.unavailable(error.message, retry_after_s)
+        case grpc.StatusCode.DEADLINE_EXCEEDED:
+            return errors.ApiError(504, error.message, "timeout_error", code="deadline_exceeded")
+        case _:
+            return errors.internal_error(request.request_id, error.message)

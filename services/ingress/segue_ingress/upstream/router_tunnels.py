@@ -1,0 +1,177 @@
+"""Maintain one tunnel (a multiplexed gRPC stream) to every router, and balance requests over them.
+
+A single long-lived connection through a virtual IP would pin all requests to one router. The ingress therefore
+resolves the routers' hostnames periodically, as with a headless Kubernetes Service, and dials every address. An address
+that disappears from DNS keeps its tunnel until it breaks, but is not redialed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from segue.backoff import Backoff
+from segue.controller.wire.merging import merge_deliveries
+from segue.counters import counter, gauge
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.logs import get_logger
+from segue.service.transport import Transport
+from segue.tunnel import Handlers, Registry, Side, Tunnel, TunnelClosedError
+from segue.tunnel.grpc_carrier import dial
+
+SERVICE = "segue.v1.Router"
+
+_CONNECT_TIMEOUT_S = 5.0
+_REDIAL_BACKOFF = Backoff(initial_s=0.2, max_s=5.0, jitter=1.0)
+_STABLE_AFTER_S = 5.0  # A tunnel that stays up this long resets the backoff.
+
+log = get_logger(__name__)
+
+
+class NoRouterError(Exception):
+    """No router connected before the timeout."""
+
+
+@dataclass
+class RouterTunnelCounters:
+    """Exported as `segue_ingress_router_tunnels_*`."""
+
+    up: int = gauge("Connected routers")
+    known: int = gauge("Router addresses from the latest DNS lookup")
+    dials: int = counter("Connection attempts to routers")
+    losses: int = counter("Established router tunnels that closed")
+    resolve_failures: int = counter("Failed DNS lookups of a router hostname")
+
+
+class RouterTunnels:
+    """The tunnels to all addresses behind `routers`, a list of HOST:PORT strings."""
+
+    def __init__(
+        self,
+        routers: Sequence[str],
+        transport: Transport,
+        registry: Registry,
+        *,
+        dns_refresh_s: float = 5.0,
+    ) -> None:
+        self.counters = RouterTunnelCounters()
+        self._routers = tuple(routers)
+        self._transport = transport
+        self._registry = registry
+        self._dns_refresh_s = dns_refresh_s
+        self._handlers = Handlers(merge=merge_deliveries)
+        self._hostnames: dict[str, str] = {}
+        """The hostname from which each address was resolved."""
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._up: list[Tunnel] = []
+        self._changed = asyncio.Event()
+        self._round_robin = 0
+
+    async def run(self) -> None:
+        """Resolve the hostnames and run one connection task per address until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                self._hostnames = await self._resolve()
+                self.counters.known = len(self._hostnames)
+                for address in sorted(self._hostnames.keys() - self._tasks.keys()):
+                    self._tasks[address] = group.create_task(
+                        self._maintain_tunnel(address), name=f"router tunnel {address}"
+                    )
+                await asyncio.sleep(self._dns_refresh_s * random.uniform(0.8, 1.2))  # noqa: S311
+
+    @property
+    def any_up(self) -> bool:
+        return bool(self._up)
+
+    async def wait_for_change(self) -> None:
+        """Wait until a tunnel connects or disconnects."""
+        await self._changed.wait()
+
+    async def pick(self, timeout_s: float, avoid: Tunnel | None = None) -> Tunnel:
+        """Return the next tunnel in round-robin order. `avoid` is returned only if there is no other.
+
+        Raises:
+            NoRouterError: If no router is connected within `timeout_s`.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not any(tunnel.closed is None for tunnel in self._up):
+                    await self._changed.wait()
+        live = [tunnel for tunnel in self._up if tunnel.closed is None]
+        if not live:
+            raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
+        preferred = [tunnel for tunnel in live if tunnel is not avoid] or live
+        # Use a degraded tunnel only if there is no healthy one.
+        preferred = [tunnel for tunnel in preferred if not tunnel.health.reasons] or preferred
+        self._round_robin += 1
+        return preferred[self._round_robin % len(preferred)]
+
+    async def _resolve(self) -> dict[str, str]:
+        """Map every router address to its hostname. A hostname whose lookup fails keeps its previous addresses."""
+        resolved: dict[str, str] = {}
+        for router in self._routers:
+            host, _, port = router.rpartition(":")
+            host = host.strip("[]")
+            try:
+                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                    records = await asyncio.get_running_loop().getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+            except (OSError, TimeoutError) as error:
+                self.counters.resolve_failures += 1
+                log.warning("router name cannot be resolved", router=router, reason=str(error) or "timed out")
+                resolved = {known: name for known, name in self._hostnames.items() if name == host} | resolved
+                continue
+            for family, _, _, _, address in records:
+                literal = f"[{address[0]!s}]" if family == socket.AF_INET6 else str(address[0])
+                resolved.setdefault(f"{literal}:{address[1]!s}", host)
+        return resolved
+
+    async def _maintain_tunnel(self, address: str) -> None:
+        """Redial `address` with jittered exponential backoff for as long as DNS lists it."""
+        failures = 0
+        loop = asyncio.get_running_loop()
+        try:
+            while address in self._hostnames:
+                started = loop.time()
+                await self._run_tunnel(address)
+                failures = 0 if loop.time() - started > _STABLE_AFTER_S else failures + 1
+                await asyncio.sleep(_REDIAL_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
+        finally:
+            self._tasks.pop(address, None)
+
+    async def _run_tunnel(self, address: str) -> None:
+        """Dial one tunnel and run it until it closes."""
+        self.counters.dials += 1
+        channel = open_channel(address, self._transport, Role.ROUTER)
+        tunnel = Tunnel(dial(channel, address, SERVICE), self._registry, Side.DIALING, self._handlers)
+        running = asyncio.create_task(tunnel.run(), name=f"tunnel to router {address}")
+        try:
+            await tunnel.ready(_CONNECT_TIMEOUT_S)
+            self._set_connected(tunnel, True)
+            log.info("router connected", router=address)
+            closed = await running
+            log.warning("router lost", router=address, reason=closed.reason.label, detail=closed.detail)
+        except (TimeoutError, TunnelClosedError) as error:
+            log.debug("router cannot be reached", router=address, reason=str(error) or "timed out")
+        finally:
+            self._set_connected(tunnel, False)
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+            await channel.close(None)
+
+    def _set_connected(self, tunnel: Tunnel, up: bool) -> None:
+        if up == (tunnel in self._up):
+            return
+        if up:
+            self._up.append(tunnel)
+        else:
+            self._up.remove(tunnel)
+            self.counters.losses += 1
+        self.counters.up = len(self._up)
+        # Wake the current waiters. Later ones wait on a new event.
+        self._changed.set()
+        self._changed = asyncio.Event()

@@ -1,0 +1,138 @@
+"""Submit requests to the router's state machine and return each delivery to the right requester.
+
+A delivery is a batch of tokens or the request's final outcome. Each submission gets an *origin*, a number that is
+never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer submission
+with the same request id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Protocol
+
+from segue.controller.protocol import (
+    CancelledDelivery,
+    CompletedDelivery,
+    Delivery,
+    ErrorDelivery,
+    GenerationRequest,
+    StatusCode,
+    Submission,
+    TokensDelivery,
+)
+from segue.controller.router.effects import Deliver
+from segue.controller.router.events import RequestCancelled, RouterEvent, Submitted
+from segue_router.metrics import RouterMetrics
+from segue_router.tracing import RequestSpans
+
+DEFAULT_TENANT_SALT = "00" * 32
+"""The salt of requests that name none, such as an operator's `Generate` call."""
+
+_SALT_PATTERN = re.compile(r"[0-9a-f]{64}")
+
+
+class DeliverySink(Protocol):
+    """The destination of one request's deliveries: a route on an ingress tunnel, or a `Generate` call."""
+
+    def deliver(self, delivery: Delivery) -> None:
+        """Accept a delivery without blocking or raising. Discard it if the requester has disconnected."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Requester:
+    sink: DeliverySink
+    request_id: str
+    tenant: str
+    tunnel_id: int  # 0 for a `Generate` call
+    input_tokens: int
+
+
+class ActiveRequests:
+    """The submitted requests that have not finished yet."""
+
+    def __init__(self, feed: Callable[[RouterEvent], None], spans: RequestSpans, metrics: RouterMetrics) -> None:
+        self._feed = feed
+        self._spans = spans
+        self._metrics = metrics
+        self._requesters: dict[int, _Requester] = {}
+        self._origin_by_request_id: dict[str, int] = {}
+        self._origins = count(1)
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    def __len__(self) -> int:
+        return len(self._requesters)
+
+    async def wait_idle(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for all requests to finish, and return whether they did."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._idle.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    def submit(self, submission: Submission, sink: DeliverySink, tunnel_id: int = 0) -> int:
+        """Submit a request and return its origin. The sink may receive deliveries before this returns.
+
+        If the same tenant submits an active request id on another tunnel, the ingress has failed over before the router
+        noticed the broken connection, so the old submission is cancelled. The machine rejects any other duplicate id.
+        """
+        request = submission.request
+        origin = next(self._origins)
+        if not request.tenant_salt:
+            submission = replace(submission, request=replace(request, tenant_salt=DEFAULT_TENANT_SALT))
+        previous = self._requesters.get(self._origin_by_request_id.get(request.request_id, 0))
+        if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
+            self.cancel(self._origin_by_request_id[request.request_id])
+        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel_id, len(request.tokens))
+        self._origin_by_request_id.setdefault(request.request_id, origin)
+        self._idle.clear()
+        self._spans.start_request(origin, request, submission.delivered)
+        if not _SALT_PATTERN.fullmatch(submission.request.tenant_salt):
+            message = f"request {request.request_id}: tenant_salt must be empty or 64 lowercase hex digits"
+            self.deliver(Deliver(origin, ErrorDelivery(request.request_id, StatusCode.INVALID_ARGUMENT, message)))
+            return origin
+        self._feed(Submitted(submission, origin))
+        return origin
+
+    def cancel(self, origin: int) -> None:
+        """Cancel a submission. This does nothing if it has already finished."""
+        requester = self._requesters.get(origin)
+        if requester is not None:
+            self._feed(RequestCancelled(requester.request_id, origin))
+
+    def is_resume(self, offered: GenerationRequest) -> bool:
+        """Return whether the input offered to a worker includes tokens generated since the submission."""
+        requester = self._requesters.get(self._origin_by_request_id.get(offered.request_id, 0))
+        return requester is not None and len(offered.tokens) > requester.input_tokens
+
+    def deliver(self, effect: Deliver) -> None:
+        """Pass a delivery to its sink, and remove the request if the delivery is final."""
+        delivery = effect.delivery
+        if isinstance(delivery, TokensDelivery):
+            requester = self._requesters.get(effect.origin)
+            if requester is not None:
+                requester.sink.deliver(delivery)
+            return
+        requester = self._requesters.pop(effect.origin, None)
+        self._spans.finish_request(effect.origin, delivery)
+        self._metrics.record_request(_outcome_label(delivery))
+        if requester is not None:
+            if self._origin_by_request_id.get(requester.request_id) == effect.origin:
+                del self._origin_by_request_id[requester.request_id]
+            requester.sink.deliver(delivery)
+        if not self._requesters:
+            self._idle.set()
+
+
+def _outcome_label(delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> str:
+    """Return `completed`, `cancelled` or the error's status code in lower case."""
+    if isinstance(delivery, ErrorDelivery):
+        return delivery.code.name.lower()
+    return "completed" if isinstance(delivery, CompletedDelivery) else "cancelled"

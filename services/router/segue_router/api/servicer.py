@@ -1,0 +1,206 @@
+"""The RPCs of `segue.v1.Router` for operators and tools. router.proto documents each of them.
+
+`Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through attach.py.
+"""
+
+# ruff: noqa: N802 - gRPC method names come from router.proto
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from typing import Any
+
+import grpc
+
+from segue.continuation.errors import IdentityError
+from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.controller.protocol import (
+    Delivery,
+    ErrorDelivery,
+    GenerationRequest,
+    Submission,
+    TokensDelivery,
+)
+from segue.controller.router.events import RequestCancelled, RouterEvent
+from segue.controller.router.machine import RouterMachine
+from segue.controller.router.state import Phase
+from segue.controller.wire.codec import delivery_to_proto
+from segue.controller.wire.convert import from_proto
+from segue.controller.wire.merging import merge_token_deliveries
+from segue.service.errors import ServiceError
+from segue_router.api import views
+from segue_router.api.requests import DEFAULT_TENANT_SALT, ActiveRequests
+from segue_router.catalog.model_resolver import ModelUnresolvedError
+from segue_router.planner import Planner
+from segue_router.pool.admin import PoolAdmin
+
+_MAX_DEADLINE_MS = 86_400_000
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
+
+
+class NotActiveError(ServiceError):
+    """The request is not active at this router."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+
+class UnknownModelError(ServiceError):
+    """The catalog has no model with this name."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+
+class CatalogUnavailableError(ServiceError):
+    """The catalog is unavailable and the needed data is not cached."""
+
+    code = grpc.StatusCode.UNAVAILABLE
+
+
+class InvalidRequestError(ServiceError):
+    """A request field has an invalid value."""
+
+    code = grpc.StatusCode.INVALID_ARGUMENT
+
+
+class StoppingError(ServiceError):
+    """The router is shutting down and accepts no new work."""
+
+    code = grpc.StatusCode.UNAVAILABLE
+
+
+class _BufferedSink:
+    """A `DeliverySink` that buffers for a `Generate` call. Unread token batches merge, which bounds the queue."""
+
+    def __init__(self) -> None:
+        self._pending: deque[Delivery] = deque()
+        self._available = asyncio.Event()
+
+    def deliver(self, delivery: Delivery) -> None:
+        merged = merge_token_deliveries(self._pending[-1], delivery) if self._pending else None
+        if merged is not None:
+            self._pending[-1] = merged
+        else:
+            self._pending.append(delivery)
+        self._available.set()
+
+    async def receive(self) -> Delivery:
+        """Wait for the next delivery. The request's deadline bounds the wait."""
+        while not self._pending:
+            self._available.clear()
+            await self._available.wait()
+        return self._pending.popleft()
+
+
+class RouterServicer(router_pb2_grpc.RouterServicer):
+    """The gRPC handlers. An interceptor in `segue.service` converts each `ServiceError` to a status."""
+
+    def __init__(
+        self,
+        machine: RouterMachine,
+        feed: Callable[[RouterEvent], None],
+        requests: ActiveRequests,
+        planner: Planner,
+        list_workers: Callable[[], router_pb2.ListWorkersResponse],
+        pool: PoolAdmin,
+    ) -> None:
+        self._machine = machine
+        self._feed = feed
+        self._requests = requests
+        self._planner = planner
+        self._list_workers = list_workers
+        self._pool = pool
+        self.draining = False
+
+    async def Generate(self, request: router_pb2.GenerateRequest, context: Any) -> AsyncIterator[router_pb2.Delivery]:
+        if self.draining:
+            raise StoppingError("this router is shutting down", remedy="use another router", retry_after_s=1.0)
+        sink = _BufferedSink()
+        origin = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
+        try:
+            while True:
+                delivery = await sink.receive()
+                yield delivery_to_proto(delivery)
+                if isinstance(delivery, ErrorDelivery):
+                    await context.abort(_STATUS_CODES[delivery.code.value], delivery.message)
+                if not isinstance(delivery, TokensDelivery):
+                    return
+        finally:
+            self._requests.cancel(origin)
+
+    async def Cancel(self, request: router_pb2.CancelRequest, context: Any) -> router_pb2.CancelResponse:
+        request_id = request.request_id
+        if self._machine.phase(request_id) is Phase.DONE:
+            raise NotActiveError(
+                f"request {request_id!r} is not active at this router",
+                remedy="check whether it has finished or runs at another router",
+                values={"request_id": request_id},
+            )
+        self._feed(RequestCancelled(request_id))
+        return router_pb2.CancelResponse()
+
+    async def Explain(self, request: router_pb2.ExplainRequest, context: Any) -> router_pb2.ExplainResponse:
+        if not request.tokens:
+            raise InvalidRequestError("tokens is empty", remedy="give at least one token id")
+        tokens = tuple(request.tokens)
+        hypothetical = GenerationRequest(
+            request_id="explain",
+            model=request.model,
+            tokens=tokens,
+            output_start=len(tokens),
+            max_new_tokens=request.max_new_tokens,
+            tenant_salt=request.tenant_salt or DEFAULT_TENANT_SALT,
+        )
+        try:
+            explanation = await self._planner.explain(hypothetical)
+        except ModelUnresolvedError as error:
+            raise CatalogUnavailableError(str(error), remedy="start the catalog", retry_after_s=1.0) from None
+        except IdentityError as error:
+            raise InvalidRequestError(str(error), remedy="give 64 hex digits, or none") from None
+        if not explanation.variants:
+            raise UnknownModelError(
+                f"model {request.model!r} is not known",
+                remedy="Catalog/ListModels shows the served names",
+                values={"model": request.model},
+            )
+        return views.explain_response(explanation)
+
+    async def ListWorkers(self, request: router_pb2.ListWorkersRequest, context: Any) -> router_pb2.ListWorkersResponse:
+        response = self._list_workers()
+        response.waiting, response.held = self._machine.waiting, self._machine.held
+        return response
+
+    async def GetPool(self, request: router_pb2.GetPoolRequest, context: Any) -> router_pb2.GetPoolResponse:
+        return self._pool.get()
+
+    async def DrainEndpoint(
+        self, request: router_pb2.DrainEndpointRequest, context: Any
+    ) -> router_pb2.DrainEndpointResponse:
+        return self._pool.drain(request)
+
+    async def SwapGeneration(
+        self, request: router_pb2.SwapGenerationRequest, context: Any
+    ) -> router_pb2.SwapGenerationResponse:
+        if self.draining:
+            raise StoppingError("this router is shutting down", remedy="its tunnels are closing", retry_after_s=1.0)
+        return self._pool.swap()
+
+    async def SetPoolPolicy(
+        self, request: router_pb2.SetPoolPolicyRequest, context: Any
+    ) -> router_pb2.SetPoolPolicyResponse:
+        return self._pool.set_policy(request)
+
+
+def _with_defaults(submission: Submission, time_remaining_s: float | None) -> Submission:
+    """Fill in the fields that a `Generate` caller may omit: the request id, `output_start` and the deadline."""
+    request = submission.request
+    if not request.request_id:
+        request = replace(request, request_id=f"grpc-{secrets.token_hex(8)}")
+    if not request.output_start:
+        request = replace(request, output_start=max(0, len(request.tokens) - submission.delivered))
+    if not request.deadline_ms and time_remaining_s is not None:
+        request = replace(request, deadline_ms=max(1, min(math.floor(time_remaining_s * 1_000), _MAX_DEADLINE_MS)))
+    return replace(submission, request=request)

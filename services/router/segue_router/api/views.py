@@ -1,0 +1,85 @@
+"""Convert the router's state to the responses of the `Explain` and `ListWorkers` RPCs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from segue.continuation.chain import Node as ChainLink
+from segue.contracts.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
+from segue.controller.catalog_facts import Endpoint
+from segue.controller.discovery import Registry, WorkerRecord
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.match import Variant
+from segue.controller.wire.convert import to_proto
+from segue_router.catalog.endpoint_map import EndpointMap
+from segue_router.clock import now_ms
+from segue_router.planner import Explanation
+
+
+def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
+    """Describe a routing plan: its ranked candidates, rejection counts and the prompt's chunk hashes."""
+    response = router_pb2.ExplainResponse(revision=explanation.revision)
+    for option in explanation.plan.ranked:
+        candidate = to_proto(option.candidate)
+        assert isinstance(candidate, common_pb2.Candidate)
+        response.ranked.append(candidate)
+    for pruned in explanation.plan.pruned:
+        response.pruned.add(reason=pruned.reason, count=pruned.count)
+    for variant in explanation.variants:
+        response.chains.append(_explained_chain(variant))
+    if explanation.plan.obstacle is not None:
+        response.infeasible = explanation.plan.obstacle.detail
+    return response
+
+
+def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
+    """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage."""
+    chain = variant.chain
+    message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
+    durable = {node.chunk.hash for node in variant.nodes if node.chunk.receipts}
+    for node in chain.chunks:
+        message.nodes.append(_chain_node(node, node.hash in durable))
+    known_end = variant.nodes[-1].chunk.end if variant.nodes else 0
+    stored_tail = variant.tail
+    if stored_tail is not None and known_end == chain.full_end:
+        tail = stored_tail.chunk
+        message.nodes.add(hash=tail.hash, start=tail.start, end=tail.end, durable=True, tail=True)
+    elif chain.tail is not None:
+        message.nodes.append(_chain_node(chain.tail, False))
+    return message
+
+
+def _chain_node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
+    return router_pb2.ChainNode(hash=node.hash, start=node.start, end=node.end, durable=durable, tail=node.is_tail)
+
+
+def list_workers_response(
+    registry: Registry, fleet: Fleet, endpoint_map: EndpointMap
+) -> router_pb2.ListWorkersResponse:
+    """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
+    listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}
+    records = {record.worker: record for record in registry.records()}
+    response = router_pb2.ListWorkersResponse(revision=endpoint_map.revision)
+    for name in sorted(listed.keys() | records.keys()):
+        response.workers.append(_worker_status(name, listed.get(name), records.get(name), fleet))
+    return response
+
+
+def _worker_status(
+    name: str, endpoint: Endpoint | None, record: WorkerRecord | None, fleet: Fleet
+) -> router_pb2.WorkerStatus:
+    status = router_pb2.WorkerStatus(listed=endpoint is not None)
+    if endpoint is not None:
+        message = to_proto(endpoint)
+        assert isinstance(message, catalog_pb2.Endpoint)
+        status.endpoint.CopyFrom(message)
+    if record is not None:
+        status.tunnels = len(record.tunnels)
+        status.resident = fleet.index.count(name)
+        status.heartbeat_age_ms = max(0, round(now_ms() - record.last_heartbeat_ms))
+        if record.heartbeat is not None:
+            heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=()))
+            assert isinstance(heartbeat, worker_pb2.Heartbeat)
+            status.heartbeat.CopyFrom(heartbeat)
+    return status

@@ -1,0 +1,171 @@
+"""Find out which KV cache chunks of a prompt are stored, and where, without delaying the request for long.
+
+A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
+their catalog entries are cached and only the uncached suffix is fetched. Replica locations do change, so the whole
+chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+
+import grpc
+
+from segue.continuation.chain import TAIL_TOKENS, tails_after
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import GenerationRequest
+from segue.controller.routing.fact_cache import FactCache
+from segue.controller.routing.match import Variant
+from segue.controller.wire.convert import from_proto
+from segue.service.logs import get_logger
+from segue_router.clock import Spawn, now_ms
+from segue_router.metrics import RouterMetrics
+
+_RPC_TIMEOUT_S = 2.0
+_MAX_IN_FLIGHT = 256
+"""Beyond this many concurrent lookups, requests are planned from the cache alone."""
+
+log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Fetch:
+    """A Lookup RPC in flight. `revision` stays 0 unless it succeeds."""
+
+    task: asyncio.Task[None] = field(init=False)
+    revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class LookupResult:
+    """A model variant with its known chunks. `revision` is the etcd revision, or 0 if only the cache was used."""
+
+    variant: Variant
+    revision: int = 0
+
+
+class ChunkLookup:
+    """A caching client of `Catalog.Lookup`."""
+
+    def __init__(self, channel: grpc.aio.Channel, cache: FactCache, metrics: RouterMetrics, spawn: Spawn) -> None:
+        self.cache = cache
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._metrics = metrics
+        self._spawn = spawn
+        self._in_flight = 0
+        self._fetches: dict[str, _Fetch] = {}  # Keyed by the first uncached chunk's hash.
+
+    def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
+        """Return `variant` with the prompt's cached chunk entries filled in."""
+        nodes, _ = self._cached_chunks(variant)
+        return replace(variant, nodes=nodes, tail=self._cached_tail(variant, nodes, request))
+
+    async def lookup(
+        self, variant: Variant, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
+    ) -> LookupResult:
+        """Fetch the prompt's missing chunk entries. A slow or unavailable catalog leaves just the cached ones.
+
+        Args:
+            variant: The model variant and the prompt's hash chain under it.
+            request: The request being planned.
+            budget_s: Maximum wait. A later response still fills the cache for the next request.
+            force_refresh: Fetch the whole chain even if it is cached.
+        """
+        nodes, stale = self._cached_chunks(variant)
+        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, nodes))
+        if shared is not None:
+            started_ms, cached_before = now_ms(), len(nodes)
+            self._metrics.record_lookup("shared")
+            await asyncio.wait({shared.task}, timeout=budget_s)
+            nodes, stale = self._cached_chunks(variant)
+            # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
+            if len(nodes) <= cached_before or self._is_fully_cached(variant, nodes, request):
+                return LookupResult(self.from_cache(variant, request), shared.revision)
+            budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
+        refresh_all = force_refresh or stale
+        if not refresh_all and self._is_fully_cached(variant, nodes, request):
+            return LookupResult(self.from_cache(variant, request))
+        if self._in_flight >= _MAX_IN_FLIGHT:
+            self._metrics.record_lookup("skipped")
+            return LookupResult(self.from_cache(variant, request))
+        fetch = _Fetch()
+        self._in_flight += 1
+        fetch.task = self._spawn(self._fetch(variant, request, () if refresh_all else nodes, fetch), "chunk lookup")
+        first_hash = _first_uncached_hash(variant, nodes)
+        if first_hash and first_hash not in self._fetches:
+            self._fetches[first_hash] = fetch
+            fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
+        done, _ = await asyncio.wait({fetch.task}, timeout=budget_s)
+        if not done:
+            self._metrics.record_lookup("late")
+        elif fetch.revision:
+            self._metrics.record_lookup("in_time")
+        return LookupResult(self.from_cache(variant, request), fetch.revision)
+
+    def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
+        """Return the cached entries of the leading full chunks, and whether any of them is stale."""
+        hashes = [node.hash for node in variant.chain.chunks]
+        cached = self.cache.known(variant.model.fingerprint, hashes, now_ms())
+        return cached.nodes, cached.stale
+
+    def _cached_tail(
+        self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest
+    ) -> ChunkEntry | None:
+        """Return the longest cached tail chunk that follows `nodes`."""
+        end = nodes[-1].chunk.end if nodes else 0
+        rest = request.tokens[end : request.processed]
+        if len(rest) < TAIL_TOKENS:
+            return None
+        last = nodes[-1].chunk.hash if nodes else variant.chain.base
+        for tail in reversed(tails_after(last, rest, end)):
+            node = self.cache.node(variant.model.fingerprint, tail.hash)
+            if node is not None:
+                return node
+        return None
+
+    def _is_fully_cached(self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest) -> bool:
+        """Return whether every full chunk and the longest possible tail are cached."""
+        if len(nodes) < len(variant.chain.chunks):
+            return False
+        longest = (request.processed - variant.chain.full_end) // TAIL_TOKENS * TAIL_TOKENS
+        if not longest:
+            return True
+        tail = self._cached_tail(variant, nodes, request)
+        return tail is not None and tail.chunk.end == variant.chain.full_end + longest
+
+    async def _fetch(
+        self, variant: Variant, request: GenerationRequest, cached: tuple[ChunkEntry, ...], fetch: _Fetch
+    ) -> None:
+        fingerprint = variant.model.fingerprint
+        start = cached[-1].chunk.end if cached else 0
+        query = catalog_pb2.LookupRequest(
+            fingerprint=fingerprint,
+            tenant_salt=request.tenant_salt,
+            after=cached[-1].chunk.hash if cached else "",
+            tokens=request.tokens[start : request.processed],
+            start=start,
+        )
+        try:
+            response = await self._stub.Lookup(query, timeout=_RPC_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            self._metrics.record_lookup("failed")
+            log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
+            return
+        finally:
+            self._in_flight -= 1
+        nodes = [from_proto(ChunkEntry, node) for node in response.entries]
+        if not cached:
+            # The response covers the whole prompt, so cached chunks that it omits were garbage-collected.
+            self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(nodes) :]))
+        if response.HasField("tail"):
+            nodes.append(from_proto(ChunkEntry, response.tail))
+        self.cache.put(fingerprint, nodes, now_ms())
+        fetch.revision = int(response.revision)
+
+
+def _first_uncached_hash(variant: Variant, cached: tuple[ChunkEntry, ...]) -> str:
+    """Return the hash of the first full chunk that is not cached, or an empty string if all are."""
+    chunks = variant.chain.chunks
+    return chunks[len(cached)].hash if len(cached) < len(chunks) else ""

@@ -1,0 +1,104 @@
+"""Watch the catalog's endpoint map, which lists the registered workers and their addresses.
+
+Every message holds the whole map, so a reconnect misses nothing. The last map stays in use during a catalog outage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import grpc
+
+from segue.backoff import Backoff
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.controller.catalog_facts import Endpoint
+from segue.controller.wire.convert import from_proto
+from segue.counters import counter, gauge
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue.service.watch import watch_forever
+
+_RECONNECT_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
+
+log = get_logger(__name__)
+
+
+@dataclass
+class EndpointMapCounters:
+    """Exported as `segue_router_map_*`."""
+
+    endpoints: int = gauge("Worker endpoints in the endpoint map")
+    revision: int = gauge("etcd revision of the endpoint map")
+    connected: int = gauge("1 while the endpoint watch is connected to the catalog")
+    received: int = counter("Endpoint maps received")
+    losses: int = counter("Times that the endpoint watch ended or failed to connect")
+
+
+class EndpointMap:
+    """The latest endpoint map received from the catalog at `target`."""
+
+    def __init__(self, channel: grpc.aio.Channel, target: str) -> None:
+        self.counters = EndpointMapCounters()
+        self.endpoints: tuple[Endpoint, ...] = ()
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._target = target
+        self._received = asyncio.Event()
+        self._last_error = "no response"
+
+    @property
+    def revision(self) -> int:
+        """The map's etcd revision, or 0 before the first map."""
+        return self.counters.revision
+
+    async def wait_first(self, timeout_s: float) -> None:
+        """Wait for the first map.
+
+        Raises:
+            StartError: If none arrives within `timeout_s`.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._received.wait()
+        except TimeoutError:
+            raise StartError(
+                f"catalog unavailable at {self._target} after {timeout_s:g} s ({self._last_error})",
+                remedy="start the catalog first, or correct the setting `catalog`",
+            ) from None
+
+    async def watch(self, on_update: Callable[[tuple[Endpoint, ...], int], None]) -> None:
+        """Call `on_update(endpoints, revision)` for every map, reconnecting as needed, until cancelled."""
+
+        def on_message(message: catalog_pb2.EndpointMap) -> None:
+            self._store(message)
+            on_update(self.endpoints, self.revision)
+
+        await watch_forever(
+            partial(self._stub.WatchEndpoints, catalog_pb2.WatchEndpointsRequest()),
+            on_message,
+            on_disconnect=self._on_disconnect,
+            backoff=_RECONNECT_BACKOFF,
+        )
+
+    def _store(self, message: catalog_pb2.EndpointMap) -> None:
+        counters = self.counters
+        if counters.losses and not counters.connected:
+            log.info("endpoint watch reconnected", revision=message.revision)
+        if message.revision < counters.revision:
+            # A catalog replica may lag. That is harmless, since missing workers keep their tunnels for a grace period.
+            log.warning("endpoint map is older than the last one", revision=message.revision, last=counters.revision)
+        self.endpoints = tuple(from_proto(Endpoint, endpoint) for endpoint in message.endpoints)
+        counters.endpoints = len(self.endpoints)
+        counters.revision = message.revision
+        counters.connected = 1
+        counters.received += 1
+        self._received.set()
+
+    def _on_disconnect(self, reason: str) -> None:
+        if self.counters.connected or not self.counters.losses:  # Log once per outage.
+            log.warning("catalog unavailable; keeping the last endpoint map", catalog=self._target, reason=reason)
+        self._last_error = reason
+        self.counters.connected = 0
+        self.counters.losses += 1

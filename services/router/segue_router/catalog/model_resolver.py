@@ -1,0 +1,146 @@
+"""Resolve a served model name to its variants, with a cache that is refreshed in the background.
+
+A variant is one exact build of a model, identified by its fingerprint. Only the first request for a name waits for the
+catalog, so known models keep working during a catalog outage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import grpc
+from cachetools import LRUCache
+
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.controller.catalog_facts import Model
+from segue.controller.wire.convert import from_proto
+from segue.counters import counter, gauge
+from segue.service.logs import get_logger
+from segue_router.clock import Spawn
+
+_RPC_TIMEOUT_S = 2.0
+_MAX_ENTRIES = 1_024
+_IDLE_TTL_S = 600.0
+_NEGATIVE_TTL_S = 1.0  # How long an unknown name or a failed fetch is cached.
+_UNRESOLVED_RETRY_S = 0.5
+_UNKNOWN_NAME_CODES = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
+
+log = get_logger(__name__)
+
+
+class ModelUnresolvedError(Exception):
+    """The model name is not cached and the catalog is unavailable."""
+
+
+@dataclass
+class ResolverCounters:
+    """Exported as `segue_router_model_names_*`."""
+
+    cached: int = gauge("Model names in the cache")
+    fetches: int = counter("ResolveName calls to the catalog")
+    failures: int = counter("Failed ResolveName calls")
+
+
+@dataclass(slots=True)
+class _Entry:
+    models: tuple[Model, ...] | None  # None if no fetch has succeeded; empty if the name is unknown.
+    fetched_at: float
+    used_at: float
+
+
+class ModelResolver:
+    """A cache of `Catalog.ResolveName`. It calls `on_change` when a cached name's variants change."""
+
+    def __init__(
+        self, channel: grpc.aio.Channel, refresh_s: float, spawn: Spawn, on_change: Callable[[], None]
+    ) -> None:
+        self.counters = ResolverCounters()
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._refresh_s = refresh_s
+        self._spawn = spawn
+        self._on_change = on_change
+        self._entries: dict[str, _Entry] = {}
+        self._by_fingerprint: LRUCache[str, Model] = LRUCache(_MAX_ENTRIES)
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._refresh_requested = asyncio.Event()
+
+    async def resolve(self, name: str) -> tuple[Model, ...]:
+        """Return the name's variants in order of preference, or an empty tuple for an unknown name.
+
+        Raises:
+            ModelUnresolvedError: If the name is not cached and the catalog is unavailable.
+        """
+        loop = asyncio.get_running_loop()
+        entry = self._entries.get(name)
+        stale = entry is None or (not entry.models and loop.time() - entry.fetched_at >= _NEGATIVE_TTL_S)
+        if stale:
+            await self._fetch_shared(name)
+            entry = self._entries.get(name)
+        if entry is None or entry.models is None:
+            raise ModelUnresolvedError(f"model {name!r} is not cached and the catalog is unavailable")
+        entry.used_at = loop.time()
+        return entry.models
+
+    def model(self, fingerprint: str) -> Model | None:
+        """Return a previously resolved variant, even if no name refers to it any longer."""
+        return self._by_fingerprint.get(fingerprint)
+
+    def request_refresh(self) -> None:
+        """Refresh all cached names without waiting for the next interval."""
+        self._refresh_requested.set()
+
+    async def run(self) -> None:
+        """Periodically refresh the names in use and evict idle ones, until cancelled."""
+        while True:
+            unresolved = any(entry.models is None for entry in self._entries.values())
+            interval_s = _UNRESOLVED_RETRY_S if unresolved else self._refresh_s
+            try:
+                async with asyncio.timeout(interval_s * random.uniform(0.7, 1.3)):  # noqa: S311
+                    await self._refresh_requested.wait()
+            except TimeoutError:
+                pass
+            self._refresh_requested.clear()
+            now = asyncio.get_running_loop().time()
+            for name, entry in tuple(self._entries.items()):
+                if now - entry.used_at > _IDLE_TTL_S:
+                    self._entries.pop(name, None)
+                    continue
+                await self._fetch_shared(name)
+            self.counters.cached = len(self._entries)
+
+    async def _fetch_shared(self, name: str) -> None:
+        """Fetch a name, or join the fetch that is already in flight for it."""
+        task = self._fetches.get(name)
+        if task is None:
+            task = self._fetches[name] = self._spawn(self._fetch(name), "resolve model name")
+            task.add_done_callback(lambda _: self._fetches.pop(name))
+        # Unlike a direct await, this leaves the shared task running if the caller is cancelled.
+        await asyncio.wait({task})
+
+    async def _fetch(self, name: str) -> None:
+        self.counters.fetches += 1
+        loop = asyncio.get_running_loop()
+        previous = self._entries.get(name)
+        try:
+            response = await self._stub.ResolveName(catalog_pb2.ResolveNameRequest(name=name), timeout=_RPC_TIMEOUT_S)
+            models: tuple[Model, ...] | None = tuple(from_proto(Model, model) for model in response.models)
+        except grpc.aio.AioRpcError as error:
+            if error.code() in _UNKNOWN_NAME_CODES:
+                models = ()
+            else:
+                self.counters.failures += 1
+                log.debug("catalog unavailable", code=error.code().name, detail=error.details())
+                if previous is not None and previous.models is not None:
+                    return
+                models = None
+        now = loop.time()
+        self._entries[name] = _Entry(models, now, previous.used_at if previous is not None else now)
+        while len(self._entries) > _MAX_ENTRIES:
+            del self._entries[min(self._entries, key=lambda key: self._entries[key].used_at)]
+        for model in models or ():
+            self._by_fingerprint[model.fingerprint] = model
+        if previous is not None and previous.models != models and models is not None:
+            self._on_change()

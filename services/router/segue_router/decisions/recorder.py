@@ -1,0 +1,46 @@
+"""Publish each finished routing decision to the metrics, the log and the catalog."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from segue.controller.router.effects import Decision, RecordDecision
+from segue.service.logs import get_logger
+from segue_router.decisions.writer import DecisionWriter
+from segue_router.metrics import RouterMetrics
+
+log = get_logger(__name__)
+
+
+class DecisionRecorder:
+    """Handles the router machine's `RecordDecision` effects. `newest` keeps the last `max_kept` for tests."""
+
+    def __init__(self, max_kept: int, metrics: RouterMetrics, writer: DecisionWriter) -> None:
+        self.newest: deque[Decision] = deque(maxlen=max_kept)
+        self._metrics = metrics
+        self._writer = writer
+
+    def record(self, effect: RecordDecision) -> None:
+        """Record one plan and the outcome of its attempts."""
+        decision = effect.decision
+        self.newest.append(decision)
+        self._metrics.record_decision(decision)
+        self._writer.add(decision)
+        last = decision.attempts[-1]
+        chosen = decision.ranked[last.choice].candidate
+        log.info(
+            "decision",
+            request_id=decision.request_id,
+            plan=decision.plan_id,
+            model=decision.model,
+            prompt_tokens=decision.prompt_tokens,
+            resumed_at=decision.resumed_at,
+            ranked=len(decision.ranked),
+            attempts=",".join(f"{record.attempt}:{record.outcome.value}" for record in decision.attempts),
+            worker=chosen.worker,
+            tier=chosen.tier.name.lower(),
+            cached_tokens=chosen.cached_tokens,
+            predicted_ttft_ms=round(last.predicted_ttft_ms, 1),
+            measured_ttft_ms=None if last.measured_ttft_ms is None else round(last.measured_ttft_ms, 1),
+            **({"detail": last.detail} if last.detail else {}),
+        )

@@ -1,0 +1,82 @@
+"""Convert a routing decision to the `DecisionRecord` message that the catalog stores.
+
+A record has everything needed to replay the ranking. It never contains tokens, the tenant's name or the tenant's salt.
+"""
+
+from __future__ import annotations
+
+from segue.contracts.v1 import catalog_pb2, common_pb2
+from segue.controller.router.effects import AttemptRecord, Decision, Outcome
+from segue.controller.wire.convert import to_proto
+
+_MAX_DETAIL_CHARS = 500
+
+_OUTCOMES: dict[Outcome, catalog_pb2.AttemptOutcome] = {
+    Outcome.COMPLETED: catalog_pb2.ATTEMPT_OUTCOME_COMPLETED,
+    Outcome.DECLINED: catalog_pb2.ATTEMPT_OUTCOME_DECLINED,
+    Outcome.TIMED_OUT: catalog_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
+    Outcome.WORKER_LOST: catalog_pb2.ATTEMPT_OUTCOME_WORKER_LOST,
+    Outcome.WORKER_RETIRED: catalog_pb2.ATTEMPT_OUTCOME_WORKER_RETIRED,
+    Outcome.ROUTE_DROPPED: catalog_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED,
+    Outcome.FAILED: catalog_pb2.ATTEMPT_OUTCOME_FAILED,
+    Outcome.CANCELLED: catalog_pb2.ATTEMPT_OUTCOME_CANCELLED,
+    Outcome.DEADLINE: catalog_pb2.ATTEMPT_OUTCOME_DEADLINE,
+}
+
+
+def to_record(decision: Decision, router: str, decided_ms: int) -> catalog_pb2.DecisionRecord:
+    """Build the record of a decision that `router` made at Unix time `decided_ms`."""
+    chosen = decision.ranked[decision.attempts[-1].choice].candidate
+    record = catalog_pb2.DecisionRecord(
+        request_id=decision.request_id,
+        plan_id=decision.plan_id,
+        decided_ms=decided_ms,
+        router=router,
+        model=decision.model,
+        fingerprint=chosen.fingerprint,
+        worker=chosen.worker,
+        prompt_tokens=decision.prompt_tokens,
+        resumed_at=decision.resumed_at,
+        facts_revision=decision.revision,
+        avoid=decision.avoid,
+        drawn_by=decision.tiebreak.key,
+        seat=decision.tiebreak.offset,
+        band_ms=decision.tiebreak.window_ms,
+        draw_tokens=decision.tiebreak.min_cached_tokens,
+        held_ms=decision.held_ms,
+    )
+    for option in decision.ranked:
+        candidate = option.candidate
+        message = to_proto(candidate)
+        assert isinstance(message, common_pb2.Candidate)
+        record.ranked.append(message)
+        record.terms.add(
+            queue_ms=candidate.queue_ms,
+            load_ms=candidate.load_ms,
+            restore_ms=candidate.restore_ms,
+            prefill_ms_per_token=candidate.prefill_ms_per_token,
+            first_token_ms=candidate.first_token_ms,
+            ttft_ms=candidate.ttft_ms,
+            uncorrected_queue_ms=candidate.queue_ms,
+        )
+    for pruned in decision.pruned:
+        record.pruned.add(reason=pruned.reason, count=pruned.count)
+    for attempt in decision.attempts:
+        _add_attempt(record, attempt)
+    return record
+
+
+def _add_attempt(record: catalog_pb2.DecisionRecord, attempt: AttemptRecord) -> None:
+    usage, timings = to_proto(attempt.usage), to_proto(attempt.timings)
+    assert isinstance(usage, common_pb2.Usage) and isinstance(timings, common_pb2.Timings)
+    record.attempts.add(
+        attempt=attempt.attempt,
+        choice=attempt.choice,
+        outcome=_OUTCOMES[attempt.outcome],
+        decline=attempt.decline.value,  # The proto enum uses the same numbers.
+        detail=attempt.detail[:_MAX_DETAIL_CHARS],
+        predicted_ttft_ms=attempt.predicted_ttft_ms,
+        measured_ttft_ms=attempt.measured_ttft_ms,
+        usage=usage,
+        timings=timings,
+    )

@@ -1,0 +1,172 @@
+"""Write routing decisions to the catalog in batches, without ever delaying a request.
+
+Decisions wait in a bounded queue, which drops the oldest when it is full. A failed batch is retried with backoff.
+Retries cannot create duplicates, because the catalog names a stored batch by its content.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+
+import grpc
+
+from segue.backoff import Backoff
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.controller.router.effects import Decision
+from segue.counters import counter, gauge
+from segue.service.logs import get_logger
+from segue_router.clock import now_ms
+from segue_router.decisions.records import to_record
+
+_MAX_BATCH_RECORDS = 500
+_MAX_BATCH_BYTES = 1 << 20  # The last record of a batch may exceed this.
+_MAX_QUEUED_CANDIDATES = 64_000  # About 50 MiB.
+_RPC_TIMEOUT_S = 5.0
+_BACKOFF = Backoff(initial_s=0.2, max_s=30.0)
+_PERMANENT_ERRORS = frozenset({grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE})
+
+log = get_logger(__name__)
+
+
+@dataclass
+class WriterCounters:
+    """The writer's metrics."""
+
+    waiting: int = gauge("Decisions waiting to be written")
+    appended: int = counter("Decisions stored by the catalog")
+    batches: int = counter("Batches of decisions stored by the catalog")
+    dropped: int = counter("Decisions lost to a full queue or at shutdown")
+    refused: int = counter("Decisions that the catalog rejected as malformed")
+    failures: int = counter("Failed batch writes that were retried")
+
+
+@dataclass(frozen=True, slots=True)
+class _QueuedDecision:
+    decision: Decision
+    due_s: float  # On the event loop's clock.
+    decided_unix_ms: int
+
+
+class DecisionWriter:
+    """Buffers decisions and writes them from the task that runs `run`.
+
+    Args:
+        channel: The connection to the catalog.
+        router_id: Stored in each record.
+        max_queued: Capacity of the queue; 0 disables writing.
+        interval_s: Maximum time that a decision is buffered before its batch is sent.
+    """
+
+    def __init__(self, channel: grpc.aio.Channel, router_id: str, max_queued: int, interval_s: float) -> None:
+        self.counters = WriterCounters()
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._router_id = router_id
+        self._max_queued = max_queued
+        self._interval_s = interval_s
+        self._queue: deque[_QueuedDecision] = deque()
+        self._queued_candidates = 0
+        self._batch: list[catalog_pb2.DecisionRecord] = []
+        self._wake = asyncio.Event()
+        self._flushing = asyncio.Event()
+        self._done = asyncio.Event()
+
+    def add(self, decision: Decision) -> None:
+        """Queue a decision. Serializing it is left to the writer's task."""
+        if not self._max_queued:
+            return
+        decided_unix_ms = round(time.time() * 1_000 - (now_ms() - decision.decided_ms))
+        due_s = asyncio.get_running_loop().time() + self._interval_s
+        self._queue.append(_QueuedDecision(decision, due_s, decided_unix_ms))
+        self._queued_candidates += len(decision.ranked)
+        while len(self._queue) > self._max_queued or self._queued_candidates > _MAX_QUEUED_CANDIDATES:
+            self._pop_oldest()
+            self.counters.dropped += 1
+        self._update_gauge()
+        if len(self._queue) == 1 or len(self._queue) >= _MAX_BATCH_RECORDS:
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Write batches until `flush` has emptied the queue."""
+        while await self._wait_for_batch():
+            await self._fill_batch()
+            failures = 0
+            while self._batch and not await self._send_batch():
+                failures += 1
+                await self._back_off(failures)
+        self._done.set()
+
+    async def flush(self, timeout_s: float) -> None:
+        """Write the queued decisions at shutdown. Any that remain after the timeout, or come later, are dropped."""
+        self._flushing.set()
+        self._wake.set()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._done.wait()
+        except TimeoutError:
+            unwritten = len(self._batch) + len(self._queue)
+            self.counters.dropped += unwritten
+            log.warning("dropping decision records at shutdown: the catalog did not respond", decisions=unwritten)
+            self._batch = []
+            self._queue.clear()
+            self._queued_candidates = 0
+        self._max_queued = 0
+        self._update_gauge()
+
+    async def _wait_for_batch(self) -> bool:
+        """Wait until a batch is full, due or being flushed. Return whether there is anything to write."""
+        with suppress(TimeoutError):
+            while not self._flushing.is_set() and len(self._queue) < _MAX_BATCH_RECORDS:
+                self._wake.clear()
+                async with asyncio.timeout_at(self._queue[0].due_s if self._queue else None):
+                    await self._wake.wait()
+        return bool(self._queue)
+
+    async def _fill_batch(self) -> None:
+        size = 0
+        while self._queue and len(self._batch) < _MAX_BATCH_RECORDS and size < _MAX_BATCH_BYTES:
+            queued = self._pop_oldest()
+            record = to_record(queued.decision, self._router_id, queued.decided_unix_ms)
+            size += record.ByteSize()
+            self._batch.append(record)
+            await asyncio.sleep(0)  # Serializing a whole batch at once would stall the token streams.
+
+    async def _send_batch(self) -> bool:
+        """Send the current batch. Return False if it should be retried."""
+        request = catalog_pb2.AppendDecisionsRequest(records=self._batch)
+        try:
+            await self._stub.AppendDecisions(request, timeout=_RPC_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in _PERMANENT_ERRORS:
+                self.counters.failures += 1
+                log.debug("writing decision records failed; retrying", code=error.code().name, detail=error.details())
+                return False
+            self.counters.refused += len(request.records)
+            log.error("the catalog rejected decision records", decisions=len(request.records), detail=error.details())
+        else:
+            self.counters.appended += len(request.records)
+            self.counters.batches += 1
+        self._batch = []
+        self._update_gauge()
+        return True
+
+    async def _back_off(self, failures: int) -> None:
+        """Wait before a retry. A flush ends a long wait and keeps later ones short."""
+        if self._flushing.is_set():
+            await asyncio.sleep(_BACKOFF.initial_s)
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_BACKOFF.delay_s(failures, random.random())):  # noqa: S311
+                await self._flushing.wait()
+
+    def _pop_oldest(self) -> _QueuedDecision:
+        queued = self._queue.popleft()
+        self._queued_candidates -= len(queued.decision.ranked)
+        return queued
+
+    def _update_gauge(self) -> None:
+        self.counters.waiting = len(self._queue) + len(self._batch)

@@ -1,0 +1,166 @@
+"""Connect the router's state machine to real I/O and timers.
+
+`RouterMachine` takes an event (a request arrived, a worker replied) and returns effects (send an offer, deliver
+tokens). The interpreter applies them in order and never awaits. Slow work, such as planning or opening a stream to a
+worker, runs in a background task and reports back with another event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.inbox import Inbox
+from segue.controller.protocol import AssignmentId
+from segue.controller.router.effects import (
+    CancelTimer,
+    CloseRoute,
+    Deliver,
+    PlanRequested,
+    RecordDecision,
+    RouterEffect,
+    SendCancel,
+    SendOffer,
+    SetTimer,
+    TimerId,
+    TimerKind,
+)
+from segue.controller.router.events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
+from segue.controller.router.machine import RouterMachine
+from segue.controller.routing.fleet import Fleet
+from segue_router.api.requests import ActiveRequests
+from segue_router.clock import now_ms
+from segue_router.decisions.recorder import DecisionRecorder
+from segue_router.metrics import RouterMetrics
+from segue_router.planner import Planner
+from segue_router.workers.assignments import Assignments
+
+_NORMAL_TIMER_LAG_S = 0.02
+
+
+class EventBus:
+    """Carry events synchronously from the router's components to the interpreter.
+
+    The interpreter calls the components and they report back with events. They depend on this bus rather than on the
+    interpreter, so they can be constructed first.
+    """
+
+    def __init__(self) -> None:
+        self._subscribers: list[Callable[[RouterEvent], None]] = []
+
+    def subscribe(self, subscriber: Callable[[RouterEvent], None]) -> None:
+        self._subscribers.append(subscriber)
+
+    def publish(self, event: RouterEvent) -> None:
+        for subscriber in self._subscribers:
+            subscriber(event)
+
+
+class Interpreter:
+    """Feed events to the state machine and dispatch each effect to the component that performs it.
+
+    An exception here is a bug that may have left the state inconsistent. The interpreter then stops for good and calls
+    `on_crash`, which shuts the process down.
+    """
+
+    def __init__(
+        self,
+        machine: RouterMachine,
+        events: EventBus,
+        *,
+        planner: Planner,
+        assignments: Assignments,
+        requests: ActiveRequests,
+        decisions: DecisionRecorder,
+        fleet: Fleet,
+        metrics: RouterMetrics,
+        on_crash: Callable[[BaseException], None],
+    ) -> None:
+        self.machine = machine
+        self.stopped = False
+        self._planner = planner
+        self._assignments = assignments
+        self._requests = requests
+        self._decisions = decisions
+        self._fleet = fleet
+        self._metrics = metrics
+        self._on_crash = on_crash
+        self._inbox = Inbox(self._handle)
+        self._timers: dict[TimerId, asyncio.TimerHandle] = {}
+        events.subscribe(self.feed)
+
+    @property
+    def pending_timers(self) -> int:
+        return len(self._timers)
+
+    def feed(self, event: RouterEvent) -> None:
+        """Handle `event` now or, if called while effects are being applied, right after those effects."""
+        if not self.stopped:
+            self._inbox.feed(event)
+
+    def stop(self) -> None:
+        """Cancel all timers and ignore further events."""
+        self.stopped = True
+        self._inbox.clear()
+        for handle in self._timers.values():
+            handle.cancel()
+        self._timers.clear()
+
+    def _handle(self, event: RouterEvent) -> None:
+        try:
+            for effect in self.machine.handle(event, now_ms()):
+                self._apply(effect)
+        except BaseException as error:
+            self.stop()
+            self._on_crash(error)
+            raise
+
+    def _apply(self, effect: RouterEffect) -> None:
+        match effect:
+            case PlanRequested():
+                self._planner.plan(effect)
+            case SendOffer():
+                self._metrics.record_offer(is_resume=self._requests.is_resume(effect.offer.request))
+                self._assignments.offer(effect)
+            case SendCancel():
+                self._assignments.cancel(effect)
+            case CloseRoute():
+                self._assignments.close(effect)
+            case Deliver():
+                self._requests.deliver(effect)
+            case RecordDecision():
+                self._decisions.record(effect)
+            case SetTimer():
+                delay_s = effect.after_ms / 1_000
+                self._cancel_timer(effect.timer)
+                self._start_timer(effect.timer, delay_s, max_extension_s=delay_s)
+            case CancelTimer():
+                self._cancel_timer(effect.timer)
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
+                self._fleet.account(effect, now_ms())
+
+    def _start_timer(self, timer: TimerId, delay_s: float, max_extension_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        due = loop.time() + delay_s
+        self._timers[timer] = loop.call_at(due, self._on_timer, timer, due, max_extension_s)
+
+    def _cancel_timer(self, timer: TimerId) -> None:
+        handle = self._timers.pop(timer, None)
+        if handle is not None:
+            handle.cancel()
+
+    def _on_timer(self, timer: TimerId, due: float, max_extension_s: float) -> None:
+        del self._timers[timer]
+        if timer.kind is TimerKind.OFFER:
+            # A late timer means that this event loop was blocked, so the worker's reply may be waiting unread.
+            # Extend the timeout by the lag instead of blaming the worker.
+            extension_s = min(max_extension_s, asyncio.get_running_loop().time() - due)
+            if extension_s > _NORMAL_TIMER_LAG_S:
+                self._start_timer(timer, extension_s, max_extension_s - extension_s)
+                return
+            self.feed(OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
+        elif timer.kind is TimerKind.HOLD:
+            self.feed(HoldExpired(timer.request_id, timer.number))
+        else:
+            self.feed(DeadlineReached(timer.request_id, timer.number))

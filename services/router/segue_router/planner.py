@@ -1,0 +1,161 @@
+"""The I/O around routing: resolve the model name, look up the prompt's chunks, then call `plan_request`.
+
+Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
+based on cached entries. The exception is a model name that has never been resolved: that request waits for the catalog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from segue.continuation.errors import IdentityError
+from segue.controller.catalog_facts import Model
+from segue.controller.protocol import GenerationRequest
+from segue.controller.router.effects import PlanRequested
+from segue.controller.router.events import Planned, RouterEvent
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.match import Variant, make_variant
+from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from segue.service.logs import get_logger
+from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
+from segue_router.clock import Spawn, now_ms
+from segue_router.metrics import RouterMetrics
+from segue_router.no_coverage import NoCoverageHandler
+from segue_router.tracing import RequestSpans
+
+_EXPLAIN_LOOKUP_BUDGET_S = 2.0
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """A plan and its inputs, for the `Explain` RPC. `revision` is 0 if the catalog did not answer."""
+
+    plan: Plan
+    variants: tuple[Variant, ...]
+    revision: int
+
+
+class Planner:
+    """Makes plans in background tasks and passes them to `feed`, the router machine's input."""
+
+    def __init__(
+        self,
+        models: ModelResolver,
+        lookups: ChunkLookup,
+        fleet: Fleet,
+        feed: Callable[[RouterEvent], None],
+        spawn: Spawn,
+        spans: RequestSpans,
+        metrics: RouterMetrics,
+        lookup_budget_s: float,
+        no_coverage: NoCoverageHandler,
+    ) -> None:
+        self._models = models
+        self._lookups = lookups
+        self._fleet = fleet
+        self._feed = feed
+        self._spawn = spawn
+        self._spans = spans
+        self._metrics = metrics
+        self._lookup_budget_s = lookup_budget_s
+        self._no_coverage = no_coverage
+
+    def plan(self, effect: PlanRequested) -> None:
+        """Start planning. The result arrives as a `Planned` event."""
+        self._spawn(self._plan_and_feed(effect), "plan")
+
+    async def explain(self, request: GenerationRequest) -> Explanation:
+        """Return the plan that a request would get now, from a fresh catalog lookup.
+
+        Raises:
+            ModelUnresolvedError: If the model name is not cached and the catalog is unavailable.
+            IdentityError: If the tenant salt is malformed.
+        """
+        hashed = [make_variant(model, request) for model in await self._models.resolve(request.model)]
+        lookups = (
+            self._lookups.lookup(variant, request, _EXPLAIN_LOOKUP_BUDGET_S, force_refresh=True) for variant in hashed
+        )
+        results = await asyncio.gather(*lookups)
+        variants = tuple(result.variant for result in results)
+        plan = plan_request(request, variants, self._fleet, now_ms())
+        return Explanation(plan, variants, min((result.revision for result in results), default=0))
+
+    async def _plan_and_feed(self, effect: PlanRequested) -> None:
+        with self._spans.planning(effect.request_id, effect.plan_id) as span:
+            plan = await self._make_plan(effect)
+            span.set_attribute("segue.ranked", len(plan.ranked))
+            if plan.obstacle is not None:
+                span.set_attribute("segue.obstacle", plan.obstacle.kind.value)
+        self._feed(Planned(effect.request_id, effect.plan_id, plan))
+
+    async def _make_plan(self, effect: PlanRequested) -> Plan:
+        started_s = time.perf_counter()
+        request = effect.request
+        try:
+            models = await self._models.resolve(request.model)
+        except ModelUnresolvedError as error:
+            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, str(error)))
+        if effect.fingerprint:
+            models = self._pinned_variant(models, effect.fingerprint)
+            if not models:
+                detail = f"the variant of model {request.model!r} that began this stream is no longer known"
+                return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
+        catalog_wait_s = time.perf_counter() - started_s
+
+        variants = _hash_prompt(models, request)
+        plan = self._plan_without_lookup(variants, effect)
+        if plan is None:
+            lookup_started_s = time.perf_counter()
+            variants, revision = await self._look_up_chunks(variants, effect)
+            catalog_wait_s += time.perf_counter() - lookup_started_s
+            plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
+            plan = replace(plan, revision=revision)
+        total_s = time.perf_counter() - started_s
+        self._metrics.record_plan(total_s, total_s - catalog_wait_s)
+        return self._no_coverage.apply(effect, plan, [variant.model.fingerprint for variant in variants])
+
+    async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:
+        """Return the variants with their catalog entries, and the catalog's revision if it was asked."""
+        if not effect.fresh:
+            return [self._lookups.from_cache(variant, effect.request) for variant in variants], 0
+        lookups = (self._lookups.lookup(variant, effect.request, self._lookup_budget_s) for variant in variants)
+        results = await asyncio.gather(*lookups)
+        return [result.variant for result in results], max((result.revision for result in results), default=0)
+
+    def _plan_without_lookup(self, variants: Sequence[Variant], effect: PlanRequested) -> Plan | None:
+        """Return a plan of GPU hits, or None if a catalog lookup could lead to a better one."""
+        request = effect.request
+        # A request that was held for a prefix must be spread over the workers that can fetch it.
+        if effect.whole or effect.held is not None:
+            return None
+        if not any(can_skip_lookup(request, variant, self._fleet, now_ms(), effect.avoid) for variant in variants):
+            return None
+        variants = [self._lookups.from_cache(variant, request) for variant in variants]
+        full_plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid)
+        plan = gpu_only_plan(request, full_plan, effect.avoid)
+        if plan is not None:
+            self._metrics.record_lookup("covered")
+        return plan
+
+    def _pinned_variant(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:
+        """Return the variant on which a resumed stream began, even if the model name no longer lists it."""
+        listed = tuple(model for model in models if model.fingerprint == fingerprint)
+        cached = self._models.model(fingerprint)
+        return listed or ((cached,) if cached is not None else ())
+
+
+def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:
+    variants = []
+    for model in models:
+        try:
+            variants.append(make_variant(model, request))
+        except IdentityError as error:
+            log.error("cannot hash the prompt for a model variant", fingerprint=model.fingerprint, reason=str(error))
+    return variants

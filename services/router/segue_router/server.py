@@ -1,0 +1,274 @@
+"""Build the router from its components, start it and shut it down gracefully.
+
+Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. *Attach* is the RPC
+that carries a tunnel, and a *route* is one request on a tunnel. A request is *uncovered* while no connected worker
+serves its model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+
+from segue.contracts.v1 import router_pb2_grpc
+from segue.controller.catalog_facts import Endpoint
+from segue.controller.router.events import CapacityFreed
+from segue.controller.router.machine import RouterMachine
+from segue.controller.router.state import Phase
+from segue.controller.routing.fact_cache import FactCache
+from segue.controller.routing.fleet import Fleet
+from segue.controller.wire.codec import TunnelCodec
+from segue.pool.policy import PoolPolicy
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.lifecycle import Service
+from segue.service.logs import get_logger
+from segue.service.metrics import Metrics
+from segue.tunnel import Registry, TunnelConfig
+from segue.tunnel.grpc_carrier import with_attach
+from segue_router.api import views
+from segue_router.api.attach import AttachServer
+from segue_router.api.requests import ActiveRequests
+from segue_router.api.servicer import RouterServicer
+from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.catalog.endpoint_map import EndpointMap
+from segue_router.catalog.model_resolver import ModelResolver
+from segue_router.decisions.recorder import DecisionRecorder
+from segue_router.decisions.writer import DecisionWriter
+from segue_router.interpreter import EventBus, Interpreter
+from segue_router.metrics import RouterMetrics
+from segue_router.no_coverage import NoCoverageHandler
+from segue_router.planner import Planner
+from segue_router.pool.admin import PoolAdmin
+from segue_router.pool.metrics import PoolCollector
+from segue_router.pool.worker_pool import WorkerPool
+from segue_router.readiness import ReadinessReporter
+from segue_router.settings import RouterSettings
+from segue_router.tracing import RequestSpans
+from segue_router.workers.assignments import Assignments
+from segue_router.workers.direct_calls import DirectCalls
+from segue_router.workers.monitor import WorkerMonitor
+
+SERVICE = "segue.v1.Router"
+
+_POOL_START_TIMEOUT_S = 3.0
+_HANDOVER_MARGIN_S = 1.0  # The end of the shutdown grace period is reserved for closing tunnels cleanly.
+_DECISION_FLUSH_TIMEOUT_S = 2.0
+
+log = get_logger(__name__)
+
+
+class Router:
+    """All components of a router, constructed in dependency order."""
+
+    def __init__(self, settings: RouterSettings, service: Service, tunnel_config: TunnelConfig | None = None) -> None:
+        self._settings = settings
+        self._service = service
+        router_id = secrets.token_hex(8)
+        self.metrics = RouterMetrics(service.metrics.registry)
+        self.spans = RequestSpans()
+        self.readiness = ReadinessReporter(service)
+        self.machine = RouterMachine(settings.router_knobs())
+        self.events = EventBus()
+        feed, spawn = self.events.publish, service.spawn
+
+        # Catalog clients.
+        catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
+        service.on_close("catalog", partial(catalog.close, None))
+        self.endpoints = EndpointMap(catalog, settings.catalog)
+        self.models = ModelResolver(catalog, settings.models_refresh_s, spawn, on_change=self._replan_waiting)
+        self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
+
+        # Worker connections.
+        fleet, codec = Fleet(settings.routing_knobs()), TunnelCodec()
+        self.worker_routes = Registry()
+        self.monitor = WorkerMonitor(settings.discovery_knobs(), fleet, codec, self.machine, feed)
+        self.workers = WorkerPool(
+            service.transport,
+            self.worker_routes,
+            self.monitor,
+            settings.pool,
+            router_id=router_id,
+            crashed=partial(service.stop, "the tunnel pool crashed"),
+            readiness=self.readiness.update,
+            config=tunnel_config,
+        )
+        self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
+        self.assignments = Assignments(
+            codec, fleet, self.spans, feed, self.workers.bind, self.direct_calls, spawn, self.monitor.order
+        )
+
+        # Planning and decision records.
+        self.uncovered = NoCoverageHandler(
+            self._pool_policy, self._undrained_endpoints, self._replan_waiting, self._is_active
+        )
+        lookup_budget_s = settings.lookup_budget_ms / 1_000
+        planner = Planner(
+            self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
+        )
+        self.decision_writer = DecisionWriter(
+            catalog, router_id, settings.decisions_queue, settings.decisions_interval_s
+        )
+        self.decisions = DecisionRecorder(settings.decisions_kept, self.metrics, self.decision_writer)
+
+        # The gRPC API.
+        self.ingress_routes = Registry(max_connections=settings.max_requests)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics)
+        self.attach = AttachServer(self.ingress_routes, self.requests, spawn, tunnel_config)
+        self.servicer = RouterServicer(
+            self.machine,
+            feed,
+            self.requests,
+            planner,
+            partial(views.list_workers_response, self.monitor.registry, fleet, self.endpoints),
+            PoolAdmin(self.workers, self.monitor, self.uncovered),
+        )
+
+        self.interpreter = Interpreter(
+            self.machine,
+            self.events,
+            planner=planner,
+            assignments=self.assignments,
+            requests=self.requests,
+            decisions=self.decisions,
+            fleet=fleet,
+            metrics=self.metrics,
+            on_crash=partial(service.stop, "the router state machine crashed"),
+        )
+
+    async def start(self) -> None:
+        """Start serving, then wait for the first endpoint map and, briefly, for tunnels to its workers.
+
+        Raises:
+            StartError: If the port is taken or the catalog stays unavailable for `catalog_wait_s`.
+        """
+        service = self._service
+        await service.enter(self.ingress_routes)
+        await service.enter(self.worker_routes)
+        await service.enter(self.workers.pool)
+        _export_metrics(self, service.metrics)
+        register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
+        service.add(self.servicer, register, SERVICE)
+        service.on_drain(self.drain)
+        service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
+        service.spawn(self.models.run(), "model refresh")
+        service.spawn(self.monitor.run(), "heartbeat timeouts")
+        service.spawn(self.decision_writer.run(), "decision records")
+        await service.start()
+        await self.endpoints.wait_first(self._settings.catalog_wait_s)
+        if self.endpoints.endpoints:
+            await self.workers.pool.wait_ready(_POOL_START_TIMEOUT_S)
+        service.spawn(self.readiness.run(), "readiness")
+        await self.readiness.wait_reported()
+
+    async def drain(self, grace_s: float) -> None:
+        """Refuse new requests and let running ones finish. Ingresses resume those that outlast `grace_s` elsewhere."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace_s
+        try:
+            self.servicer.draining = True
+            self.attach.drain()
+            # No request can finish after the interpreter has crashed.
+            timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _HANDOVER_MARGIN_S)
+            if not await self.requests.wait_idle(timeout_s):
+                log.warning("handing unfinished requests back to their ingresses", requests=len(self.requests))
+            self.attach.close()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self.workers.pool.shutdown(0.0)
+            await self.decision_writer.flush(min(_DECISION_FLUSH_TIMEOUT_S, max(0.0, deadline - loop.time())))
+        finally:
+            self.interpreter.stop()
+
+    def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
+        self.monitor.set_endpoints(endpoints)
+        self.workers.observe(endpoints, revision)
+        self.models.request_refresh()  # A new worker may have registered a new model variant.
+        self.uncovered.reevaluate()
+
+    def _replan_waiting(self) -> None:
+        """Plan all queued requests again, after a change that may let them run."""
+        self.events.publish(CapacityFreed(max(1, self.machine.waiting)))
+
+    def _pool_policy(self) -> PoolPolicy:
+        return self.workers.pool.policy
+
+    def _undrained_endpoints(self) -> list[Endpoint]:
+        endpoints = self.endpoints.endpoints
+        return [endpoint for endpoint in endpoints if endpoint.address in self.workers.addresses(endpoint.worker)]
+
+    def _is_active(self, request_id: str) -> bool:
+        return self.machine.phase(request_id) is not Phase.DONE
+
+
+async def build(settings: RouterSettings, service: Service) -> None:
+    """Start the router. This is the callback for `segue.service.lifecycle.main`."""
+    await Router(settings, service).start()
+
+
+def _export_metrics(router: Router, exporter: Metrics) -> None:
+    """Register the values that Prometheus reads from the components at scrape time."""
+    metrics, machine, monitor = router.metrics, router.machine, router.monitor
+    exporter.registry.register(PoolCollector(router.workers.pool.status))
+    exporter.export("attach", router.attach.counters)
+    exporter.export("map", router.endpoints.counters)
+    exporter.export("model_names", router.models.counters)
+    exporter.export("decisions", router.decision_writer.counters)
+
+    metrics.export_gauge("queue_length", "Requests waiting for capacity", lambda: machine.waiting)
+    metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: len(router.uncovered))
+    metrics.export_gauge("workers", "Workers with a current heartbeat", lambda: len(monitor.fleet.views()))
+    metrics.export_gauge("resident_prefixes", "Prefixes cached on workers", lambda: len(monitor.fleet.index))
+    metrics.export_gauge("fact_cache_entries", "Cached catalog chunk entries", lambda: len(router.lookups.cache))
+    metrics.export_gauge("decisions_kept", "Decisions in memory", lambda: len(router.decisions.newest))
+    metrics.export_gauges(
+        "active",
+        "Active requests by phase",
+        ("phase",),
+        lambda: {(phase.value,): count for phase, count in machine.phases().items() if phase is not Phase.DONE},
+    )
+    metrics.export_counters(
+        "uncovered_refused",
+        "Requests refused because no worker was reachable",
+        (),
+        lambda: {(): router.uncovered.refused},
+    )
+    metrics.export_counters(
+        "direct_calls", "Assignments that bypassed the tunnel pool", (), lambda: {(): router.direct_calls.call_count}
+    )
+    metrics.export_counters(
+        "fenced",
+        "Events ignored as late, duplicate or from the wrong worker",
+        ("event", "reason"),
+        lambda: {(event, fence.value): count for (event, fence), count in machine.fence.counts.items()},
+    )
+    metrics.export_counters(
+        "worker_losses",
+        "Worker processes that became unavailable",
+        ("loss",),
+        lambda: {(loss,): count for loss, count in monitor.losses.items()},
+    )
+    metrics.export_counters(
+        "rejected_heartbeats",
+        "Heartbeats and tunnel events that were ignored",
+        ("reason",),
+        lambda: {(reason.value,): count for reason, count in monitor.registry.rejected.items()},
+    )
+
+    def export_by_peer(name: str, help_text: str, **peers: Mapping[str, int]) -> None:
+        metrics.export_counters(
+            name,
+            help_text,
+            ("peer", "reason"),
+            lambda: {(peer, reason): count for peer, counts in peers.items() for reason, count in counts.items()},
+        )
+
+    ingress, worker = router.ingress_routes.counters, router.worker_routes.counters
+    export_by_peer(
+        "wire", "Invalid or ignored messages", ingress=router.attach.codec.counts, worker=monitor.codec.counts
+    )
+    export_by_peer("routes_closed", "Closed routes", ingress=ingress.routes_closed, worker=worker.routes_closed)
+    export_by_peer("tunnels_closed", "Closed tunnels", ingress=ingress.tunnels_closed, worker=worker.tunnels_closed)

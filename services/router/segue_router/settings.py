@@ -1,0 +1,145 @@
+"""Router configuration. `segue.service.settings` loads it from flags, the environment and a TOML file."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, ClassVar
+
+from pydantic import Field, field_validator
+
+from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
+from segue.controller.routing.knobs import ROUTING_KNOBS, FactKnobs, RoutingKnobs
+from segue.pool.policy import PoolPolicy
+from segue.service.settings import Address, Group, ServiceSettings
+
+QUEUEING = Group("Admission and queueing")
+ROUTING = Group("Routing")
+FAILURES = Group("Timeouts and retries")
+DECISIONS = Group("Decision records")
+
+
+def _parse_weights(pairs: tuple[str, ...]) -> dict[str, float]:
+    weights: dict[str, float] = {}
+    for pair in pairs:
+        tenant, _, text = pair.rpartition("=")
+        try:
+            weight = float(text)
+        except ValueError:
+            weight = math.nan
+        if not tenant or tenant in weights or not 0 < weight < math.inf:
+            raise ValueError(f"{pair!r}: expected TENANT=WEIGHT, each tenant once, with a weight above 0")
+        weights[tenant] = weight
+    return weights
+
+
+class RouterSettings(ServiceSettings):
+    """The router assigns each request to the worker with the lowest predicted time to first token."""
+
+    service: ClassVar[str] = "router"
+
+    listen: Address = Field("127.0.0.1:7000", description="Address of the gRPC API; port 0 picks a free port")
+    catalog: Address = Field(description="Address of the catalog")
+    catalog_wait_s: float = Field(
+        30.0, gt=0, le=3_600, description="Seconds to wait for the catalog at startup before exiting with an error"
+    )
+    models_refresh_s: float = Field(
+        5.0, gt=0, le=300, description="Seconds between refreshes of the cached model names"
+    )
+
+    max_requests: Annotated[int, QUEUEING] = Field(
+        0, ge=0, description="Maximum concurrent requests from all ingresses; 0 means no limit"
+    )
+    max_queue_size: Annotated[int, QUEUEING] = Field(
+        1_024, ge=0, description="Maximum requests waiting for worker capacity"
+    )
+    max_queue_size_per_tenant: Annotated[int, QUEUEING] = Field(
+        128, ge=0, description="Maximum waiting requests of one tenant"
+    )
+    tenant_weights: Annotated[tuple[str, ...], QUEUEING] = Field(
+        (), description="Fair-queueing weights as TENANT=WEIGHT; unlisted tenants have weight 1"
+    )
+    max_inflight_offers: Annotated[int, QUEUEING] = Field(
+        8, ge=1, le=10_000, description="Maximum unanswered offers per worker; further requests wait at the router"
+    )
+
+    lookup_budget_ms: Annotated[float, ROUTING] = Field(
+        50.0, ge=0, le=10_000, description="Maximum wait for a catalog chunk lookup before routing without it, in ms"
+    )
+    fact_cache_size: Annotated[int, ROUTING] = Field(
+        200_000, ge=0, description="Capacity of the LRU cache of catalog chunk entries"
+    )
+    prefix_copies: Annotated[int, ROUTING] = Field(
+        ROUTING_KNOBS.prefix_copies, ge=1, description="Maximum workers that prefill the same long prefix at once"
+    )
+    coalesce_min_prefill_ms: Annotated[float, ROUTING] = Field(
+        ROUTING_KNOBS.coalesce_min_prefill_ms,
+        gt=0,
+        description="Minimum prefill time of a shared prefix, in ms, for requests to wait for it and reuse it",
+    )
+
+    default_deadline_s: Annotated[float, FAILURES] = Field(
+        600.0, gt=0, le=86_400, description="Deadline of a request that does not set one, in seconds"
+    )
+    offer_timeout_ms: Annotated[float, FAILURES] = Field(
+        500.0, ge=1, le=60_000, description="Maximum wait for a worker's reply before trying the next candidate, in ms"
+    )
+    heartbeat_expiry_s: Annotated[float, FAILURES] = Field(
+        5.0, ge=0.1, le=600, description="Seconds without a heartbeat after which a worker is unavailable"
+    )
+    max_attempts: Annotated[int, FAILURES] = Field(
+        6, ge=1, le=100, description="Attempts without progress after which a request fails; timeouts do not count"
+    )
+    max_worker_losses: Annotated[int, FAILURES] = Field(
+        2, ge=1, le=100, description="Worker crashes after which a request fails and its prompt is quarantined"
+    )
+    prompt_quarantine_s: Annotated[float, FAILURES] = Field(
+        600.0, ge=0, le=86_400, description="Seconds for which a prompt suspected of crashing workers is rejected"
+    )
+
+    decisions_queue: Annotated[int, DECISIONS] = Field(
+        10_000, ge=0, description="Records buffered for the catalog before the oldest is dropped; 0 disables recording"
+    )
+    decisions_interval_s: Annotated[float, DECISIONS] = Field(
+        5.0, ge=0, le=3_600, description="Maximum seconds that a record is buffered before its batch is written"
+    )
+    decisions_kept: Annotated[int, DECISIONS] = Field(
+        4_096, ge=0, description="Number of recent decisions kept in memory"
+    )
+
+    pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
+
+    @field_validator("tenant_weights")
+    @classmethod
+    def _check_weights(cls, pairs: tuple[str, ...]) -> tuple[str, ...]:
+        _parse_weights(pairs)
+        return pairs
+
+    def router_knobs(self) -> RouterKnobs:
+        """Return the parameters of the router state machine."""
+        return RouterKnobs(
+            offer_timeout_ms=self.offer_timeout_ms,
+            max_inflight_offers=self.max_inflight_offers,
+            default_deadline_ms=self.default_deadline_s * 1_000,
+            max_attempts=self.max_attempts,
+            max_worker_losses=self.max_worker_losses,
+            prompt_crashes=self.max_worker_losses,
+            prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,
+            max_queue_size=self.max_queue_size,
+            max_queue_size_per_tenant=self.max_queue_size_per_tenant,
+            tenant_weights=tuple(_parse_weights(self.tenant_weights).items()),
+        )
+
+    def routing_knobs(self) -> RoutingKnobs:
+        """Return the routing parameters. None may affect ranking, because decisions are replayed without settings."""
+        return RoutingKnobs(
+            prefix_copies=self.prefix_copies,
+            coalesce_min_prefill_ms=self.coalesce_min_prefill_ms,
+        )
+
+    def discovery_knobs(self) -> DiscoveryKnobs:
+        """Return the parameters of worker discovery."""
+        return DiscoveryKnobs(expiry_ms=self.heartbeat_expiry_s * 1_000)
+
+    def fact_knobs(self) -> FactKnobs:
+        """Return the parameters of the chunk entry cache."""
+        return FactKnobs(nodes=self.fact_cache_size)

@@ -1,0 +1,124 @@
+"""OpenTelemetry spans of the router: `route` covers a whole request, with `plan` and `offer` as its children.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+`route` continues the caller's trace. The context of `offer` is sent to the worker, so the worker's spans appear under
+the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
+
+An offer links to the request's last accepted offer, which is the attempt that it continues. That span ended at the
+acceptance, so it is exported even if its worker is killed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from opentelemetry.context import Context
+from opentelemetry.trace import Span
+
+from segue.controller.protocol import (
+    AssignmentId,
+    CancelledDelivery,
+    CompletedDelivery,
+    ErrorDelivery,
+    GenerationRequest,
+    Offer,
+)
+from segue.service import telemetry
+
+
+class RequestSpans:
+    """The open spans of all active requests.
+
+    Request spans are keyed by origin, the router's unique number for a submission, because request ids can repeat.
+    """
+
+    def __init__(self) -> None:
+        self._requests: dict[int, tuple[str, Span]] = {}  # origin -> (request id, span)
+        self._contexts: dict[str, tuple[int, Context]] = {}  # request id -> (origin, parent context)
+        self._offers: dict[AssignmentId, Span] = {}
+        self._accepted: dict[str, Span] = {}  # request id -> its last accepted offer
+
+    def __len__(self) -> int:
+        return len(self._requests) + len(self._contexts) + len(self._offers) + len(self._accepted)
+
+    def start_request(self, origin: int, request: GenerationRequest, delivered: int) -> None:
+        """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
+        attributes: dict[str, str | bool | int | float] = {
+            "segue.request_id": request.request_id,
+            "segue.model": request.model,
+            "segue.prompt_tokens": request.output_start,
+            "segue.resumed_at": delivered,
+        }
+        parent = telemetry.extract(request.trace.traceparent, request.trace.tracestate)
+        span = telemetry.begin("route", attributes, parent=parent)
+        self._requests[origin] = (request.request_id, span)
+        self._contexts.setdefault(request.request_id, (origin, telemetry.context_of(span)))
+
+    @contextmanager
+    def planning(self, request_id: str, plan_id: int) -> Iterator[Span]:
+        """Trace the ranking of workers for a request."""
+        attributes: dict[str, str | bool | int | float] = {"segue.request_id": request_id, "segue.plan": plan_id}
+        with telemetry.span("plan", attributes, parent=self._context(request_id)) as span:
+            yield span
+
+    def start_offer(self, offer: Offer) -> telemetry.TraceHeaders:
+        """Open an `offer` span and return the trace headers to send to the worker."""
+        request_id, candidate = offer.assignment.request_id, offer.candidate
+        attributes: dict[str, str | bool | int | float] = {
+            "segue.request_id": request_id,
+            "segue.attempt": offer.assignment.attempt,
+            "segue.resumed_at": len(offer.request.tokens) - offer.request.output_start,
+            "segue.worker": candidate.worker,
+            "segue.epoch": candidate.epoch,
+            "segue.tier": candidate.tier.name.lower(),
+            "segue.cached_tokens": candidate.cached_tokens,
+            "segue.predicted_ttft_ms": candidate.ttft_ms,
+        }
+        links = [self._accepted[request_id]] if request_id in self._accepted else []
+        span = telemetry.begin("offer", attributes, parent=self._context(request_id), links=links)
+        self._offers[offer.assignment] = span
+        return telemetry.inject(telemetry.context_of(span))
+
+    def finish_offer(self, assignment: AssignmentId, outcome: str) -> None:
+        """Close the `offer` span if it is open. `outcome` is `accepted`, a decline reason or `abandoned`."""
+        span = self._offers.pop(assignment, None)
+        if span is not None:
+            span.set_attribute("segue.outcome", outcome)
+            telemetry.finish(span)
+            if outcome == "accepted" and assignment.request_id in self._contexts:
+                self._accepted[assignment.request_id] = span
+
+    def finish_request(self, origin: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
+        """Close the `route` span with the request's outcome and usage."""
+        entry = self._requests.pop(origin, None)
+        if entry is None:
+            return
+        request_id, span = entry
+        if self._contexts.get(request_id, (0,))[0] == origin:
+            del self._contexts[request_id]
+            self._accepted.pop(request_id, None)
+        span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
+        span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
+        if (served := delivery.served).attempts:
+            span.set_attribute("segue.worker", served.worker)
+            span.set_attribute("segue.attempts", served.attempts)
+            span.set_attribute("segue.tier", served.tier.name.lower())
+        match delivery:
+            case CompletedDelivery():
+                span.set_attribute("segue.finish_reason", delivery.finish_reason.name.lower())
+                telemetry.finish(span)
+            case ErrorDelivery():
+                telemetry.finish(span, RequestFailedError(f"{delivery.code.name}: {delivery.message}"))
+            case CancelledDelivery():
+                span.set_attribute("segue.cancelled", True)
+                telemetry.finish(span)
+
+    def _context(self, request_id: str) -> Context:
+        entry = self._contexts.get(request_id)
+        return entry[1] if entry is not None else Context()
+
+
+class RequestFailedError(Exception):
+    """The exception recorded on the span of a failed request. It is never raised."""

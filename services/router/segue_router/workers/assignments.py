@@ -1,0 +1,280 @@
+"""Send offers to workers and relay their responses to the router's state machine.
+
+An assignment is one attempt to run a request on one worker. It has its own route, a logical stream on a multiplexed
+tunnel. The router sends an `Offer`. The worker sends an `OfferReply` and, if it accepts, `Delta`s with tokens and a
+final `Result`. A route that ends early is reported as `RouteDropped`, so that the request can be retried or resumed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+
+from segue.controller.errors import EncodingError, WireError
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    DeclineReason,
+    Delta,
+    Offer,
+    OfferReply,
+    Result,
+    TraceContext,
+    TunnelValue,
+)
+from segue.controller.router.effects import CloseRoute, SendCancel, SendOffer
+from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
+from segue.controller.routing.fleet import Fleet
+from segue.controller.wire.codec import TunnelCodec
+from segue.pool.pool import GoDirectError, PoolError
+from segue.service.logs import get_logger
+from segue.tunnel import (
+    ChannelFullError,
+    CloseReason,
+    PayloadTooLargeError,
+    Route,
+    RouteClosedError,
+    TooManyRoutesError,
+)
+from segue_router.clock import Spawn, now_ms
+from segue_router.tracing import RequestSpans
+from segue_router.workers.direct_calls import DirectCallError, DirectCalls
+from segue_router.workers.heartbeat_order import HeartbeatOrder
+
+_CANCEL_LINGER_S = 5.0
+_SETTLE_S = 0.1
+
+log = get_logger(__name__)
+
+OpenRoute = Callable[[str, int, bytes], Awaitable[Route]]
+"""Opens a route to (worker id, epoch) and sends its first payload. `WorkerPool.bind` implements it."""
+
+
+@dataclass(eq=False)
+class _Assignment:
+    """The transport state of one assignment."""
+
+    id: AssignmentId
+    candidate: Candidate
+    epoch: int
+    route: Route | None = None  # None while the route is opening, and for a direct call.
+    task: asyncio.Task[None] | None = None  # Set once the assignment's task has started.
+    closed: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
+    cancelled: bool = False
+    linger_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def worker(self) -> str:
+        return self.candidate.worker
+
+
+class Assignments:
+    """Perform the state machine's `SendOffer`, `SendCancel` and `CloseRoute` effects, with one task per assignment.
+
+    Attributes:
+        settle_s: The delay before a route on a broken tunnel is reported as dropped. A dying worker's tunnels break
+            one after another, and the delay keeps the request from resuming on a tunnel that is about to break too.
+    """
+
+    def __init__(
+        self,
+        codec: TunnelCodec,
+        fleet: Fleet,
+        spans: RequestSpans,
+        feed: Callable[[RouterEvent], None],
+        open_route: OpenRoute,
+        direct_calls: DirectCalls,
+        spawn: Spawn,
+        heartbeat_order: HeartbeatOrder,
+    ) -> None:
+        self.settle_s = _SETTLE_S
+        self._codec = codec
+        self._fleet = fleet
+        self._spans = spans
+        self._feed = feed
+        self._open_route = open_route
+        self._direct_calls = direct_calls
+        self._spawn = spawn
+        self._heartbeat_order = heartbeat_order
+        self._active: dict[AssignmentId, _Assignment] = {}
+
+    def __len__(self) -> int:
+        return len(self._active)
+
+    def offer(self, effect: SendOffer) -> None:
+        """Start sending an offer. A failure to send it is reported as `RouteDropped`."""
+        offer = effect.offer
+        headers = self._spans.start_offer(offer)
+        request = replace(offer.request, trace=TraceContext(headers.traceparent, headers.tracestate))
+        assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch)
+        self._active[assignment.id] = assignment
+        self._spawn(self._run(assignment, replace(offer, request=request)), "assignment")
+
+    def cancel(self, effect: SendCancel) -> None:
+        """Send a cancel message to the worker. Without an open route, the `close` that follows stops the work."""
+        assignment = self._active.get(effect.cancel.assignment)
+        if assignment is None:
+            return
+        assignment.cancelled = True
+        if assignment.route is not None:
+            try:
+                assignment.route.try_send(self._codec.encode(effect.cancel))
+            except ChannelFullError:
+                assignment.route.close(CloseReason.CANCELLED)  # A close bypasses the full queue and also cancels.
+            except RouteClosedError:
+                return
+
+    def close(self, effect: CloseRoute) -> None:
+        """Release the route or direct call of an assignment that has ended."""
+        self._spans.finish_offer(effect.assignment, "abandoned")
+        assignment = self._active.get(effect.assignment)
+        if assignment is None or assignment.closed.is_set():
+            return
+        assignment.closed.set()
+        if assignment.route is None:
+            if assignment.task is not None and assignment.task is not asyncio.current_task():
+                assignment.task.cancel()
+        elif assignment.cancelled:
+            # Leave the worker time to close the route, so that its late messages are still seen and counted.
+            loop = asyncio.get_running_loop()
+            assignment.linger_timer = loop.call_later(_CANCEL_LINGER_S, assignment.route.close, CloseReason.CANCELLED)
+        else:
+            assignment.route.close(CloseReason.DONE)
+
+    async def _run(self, assignment: _Assignment, offer: Offer) -> None:
+        """Send the offer and relay the worker's messages until the assignment ends."""
+        assignment.task = asyncio.current_task()
+        try:
+            if assignment.closed.is_set():
+                return
+            assignment.route = await self._open_route(assignment.worker, offer.epoch, self._codec.encode(offer))
+        except GoDirectError:
+            await self._relay_direct_call(assignment, offer)
+        except (PoolError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
+            self._report_dropped(assignment, str(error))
+        except EncodingError as error:
+            log.error("offer cannot be encoded", request_id=offer.assignment.request_id, exc_info=error)
+            self._report_dropped(assignment, str(error))
+        else:
+            await self._relay_route(assignment, assignment.route)
+        finally:
+            if assignment.linger_timer is not None:
+                assignment.linger_timer.cancel()
+            if assignment.route is not None:
+                assignment.route.close(CloseReason.CANCELLED)
+            if self._active.get(assignment.id) is assignment:
+                del self._active[assignment.id]
+
+    async def _relay_direct_call(self, assignment: _Assignment, offer: Offer) -> None:
+        try:
+            async with aclosing(self._direct_calls.run(offer)) as messages:
+                async for message in messages:
+                    if not self._dispatch(assignment, message):
+                        return
+        except DirectCallError as error:
+            self._report_dropped(assignment, f"direct call: {error}")
+            return
+        self._report_dropped(assignment, "the direct call ended without a result")
+
+    async def _relay_route(self, assignment: _Assignment, route: Route) -> None:
+        backlog: deque[bytes] = deque()
+        # This repeats only if the state machine ignores a result, for example one with the wrong epoch.
+        while (result := await self._relay_until_result(assignment, route, backlog)) is not None:
+            await self._dispatch_after_heartbeat(assignment, result)
+            if assignment.closed.is_set():
+                return
+        closed = route.closed
+        if closed is None:
+            return
+        if closed.reason is CloseReason.PEER_LOST:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.settle_s):
+                    await assignment.closed.wait()
+        self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
+
+    async def _relay_until_result(self, assignment: _Assignment, route: Route, backlog: deque[bytes]) -> Result | None:
+        """Dispatch messages up to the next result and return it, or return None if the route or assignment ends first.
+
+        Messages are dispatched from a route listener, which avoids waking a task for every token. Payloads that
+        arrived after the result remain in `backlog`.
+        """
+        outcome: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
+
+        def process_backlog() -> None:
+            while backlog and not outcome.done():
+                message = self._decode(assignment, backlog.popleft())
+                if isinstance(message, Result):
+                    outcome.set_result(message)
+                elif message is None or not self._dispatch(assignment, message):
+                    outcome.set_result(None)
+
+        def on_payloads(payloads: list[bytes]) -> None:
+            if outcome.done():
+                return
+            if not payloads:  # The route has closed.
+                outcome.set_result(None)
+            backlog.extend(payloads)
+            try:
+                process_backlog()
+            except Exception as error:
+                outcome.set_exception(error)  # Raise it in the supervised task rather than in the tunnel.
+            if outcome.done():
+                route.stop_listening()
+
+        process_backlog()
+        if not outcome.done():
+            route.listen(on_payloads)
+        try:
+            return await outcome
+        finally:
+            route.stop_listening()
+
+    def _decode(self, assignment: _Assignment, payload: bytes) -> TunnelValue | None:
+        """Decode a payload. If it is invalid, drop the assignment and return None."""
+        try:
+            return self._codec.decode(payload)
+        except WireError as error:
+            log.warning("invalid message from worker", worker=assignment.worker, reason=error.reason)
+            self._report_dropped(assignment, f"invalid message: {error.reason}")
+            return None
+
+    async def _dispatch_after_heartbeat(self, assignment: _Assignment, result: Result) -> None:
+        dispatched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        # Dispatching inside the callback puts the result ahead of a `WorkerUnavailable` event that releases it.
+        def dispatch() -> None:
+            if not dispatched.done():
+                dispatched.set_result(None)
+                self._dispatch(assignment, result)
+
+        self._heartbeat_order.call_after(assignment.worker, assignment.epoch, result.heartbeat, dispatch)
+        await dispatched
+
+    def _dispatch(self, assignment: _Assignment, message: TunnelValue) -> bool:
+        """Feed a worker's message to the state machine and return whether to keep reading."""
+        match message:
+            case OfferReply():
+                self._fleet.observe_reply(assignment.worker, message, now_ms())
+                if message.reason is DeclineReason.PREFIX_GONE and message.epoch == assignment.epoch:
+                    self._fleet.invalidate_prefix(message.assignment.request_id, assignment.candidate)
+                outcome = "accepted" if message.accepted else message.reason.name.lower()
+                self._spans.finish_offer(message.assignment, outcome)
+                self._feed(ReplyReceived(assignment.worker, message))
+                # A late acceptance triggers another cancel, to which the worker will respond with a result.
+                return message.accepted or not assignment.closed.is_set()
+            case Delta():
+                self._feed(DeltaReceived(assignment.worker, message))
+            case Result():
+                self._feed(ResultReceived(assignment.worker, message))
+                return not assignment.closed.is_set()
+            case _:
+                self._codec.counts["out-of-place"] += 1
+        return True
+
+    def _report_dropped(self, assignment: _Assignment, reason: str) -> None:
+        if not assignment.closed.is_set():
+            assignment.closed.set()
+            self._feed(RouteDropped(assignment.id, assignment.worker, assignment.epoch, reason))

@@ -1,0 +1,211 @@
+"""Track the liveness, load and cached prefixes of workers from their tunnels and heartbeats.
+
+A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
+tunnels (long-lived gRPC streams) to each process and elects one of them to carry the heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from cachetools import LRUCache
+
+from segue.controller import discovery
+from segue.controller.catalog_facts import Endpoint
+from segue.controller.discovery import (
+    AskSnapshot,
+    DiscoveryEffect,
+    Elect,
+    HeartbeatAccepted,
+    Loss,
+    RoutesEnded,
+    WorkerRecord,
+    WorkerRemoved,
+    WorkerUnavailable,
+)
+from segue.controller.errors import WireError
+from segue.controller.knobs import DiscoveryKnobs
+from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
+from segue.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent, WorkerConnected
+from segue.controller.router.machine import RouterMachine
+from segue.controller.routing.bursts import updated_prefixes
+from segue.controller.routing.fleet import Fleet
+from segue.controller.wire.codec import TunnelCodec
+from segue.pool.model import WorkerTarget
+from segue.pool.pool import TunnelPool
+from segue.service.logs import get_logger
+from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
+from segue_router.clock import now_ms
+from segue_router.workers.heartbeat_order import HeartbeatOrder
+
+_CONTROL_RETRY_S = 0.1
+_CHECKS_PER_EXPIRY = 10
+
+log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _OpenTunnel:
+    tunnel: Tunnel
+    worker: str
+    address: str
+    epoch: int = 0  # The epoch reported to the pool, or 0 until a heartbeat has confirmed one.
+
+
+class WorkerMonitor:
+    """Feed tunnel events and heartbeats to the discovery registry and apply its effects.
+
+    The tunnel pool calls the monitor, and passes itself to the methods that query or update it.
+
+    Attributes:
+        registry: The live worker processes and their tunnels.
+        fleet: The load, costs and cached prefixes of each worker, on which routing is based.
+        order: The results that are waiting for a heartbeat.
+        losses: The number of workers that became unavailable, by reason.
+    """
+
+    def __init__(
+        self,
+        knobs: DiscoveryKnobs,
+        fleet: Fleet,
+        codec: TunnelCodec,
+        machine: RouterMachine,
+        feed: Callable[[RouterEvent], None],
+    ) -> None:
+        self.registry = discovery.Registry(knobs)
+        self.fleet = fleet
+        self.order = HeartbeatOrder(self.registry)
+        self.losses: Counter[str] = Counter()
+        self.codec = codec
+        self._machine = machine  # Only read here; changes go through `feed`.
+        self._feed = feed
+        self._tunnels: dict[int, _OpenTunnel] = {}
+        self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
+
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
+        """Record which workers are registered in the catalog."""
+        self.registry.set_listed(frozenset(endpoint.worker for endpoint in endpoints))
+
+    def tunnel_opened(self, pool: TunnelPool, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
+        """Register a new tunnel. `epoch` is the one that the endpoint map listed when the tunnel was dialed."""
+        record = self.registry.record(worker)
+        if record is not None and record.epoch > epoch and address in self._addresses(record):
+            epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
+        self._tunnels[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
+        self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, now_ms(), epoch))
+        self._identify_tunnels(pool, worker)
+
+    def tunnel_closed(self, tunnel: Tunnel, orderly: bool) -> None:
+        """Remove a tunnel. Its worker becomes unavailable immediately if this was the last one."""
+        self._tunnels.pop(tunnel.tunnel_id, None)
+        self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, now_ms(), orderly))
+
+    def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
+        """Handle a tunnel's control message, which should be a heartbeat."""
+        try:
+            message = self.codec.decode(payload)
+        except WireError as error:
+            log.warning("invalid control message from worker", peer=tunnel.peer, reason=error.reason)
+            return
+        if not isinstance(message, Heartbeat):
+            self.codec.counts["out-of-place"] += 1
+            return
+        for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, now_ms()):
+            if isinstance(effect, HeartbeatAccepted):
+                self._on_heartbeat(pool, effect)
+            else:
+                self._apply([effect])
+        self._identify_tunnels(pool, message.worker)
+        self.order.release(message.worker)
+
+    def update_routable(self, pool: TunnelPool) -> None:
+        """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
+        for worker in self.fleet.views():
+            self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
+
+    async def run(self) -> None:
+        """Check for heartbeat timeouts until cancelled."""
+        interval_s = self.registry.knobs.expiry_ms / 1_000 / _CHECKS_PER_EXPIRY
+        while True:
+            await asyncio.sleep(interval_s)
+            self._apply(self.registry.tick(now_ms()))
+
+    def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case Elect():
+                    self._send_control(effect.tunnel, ElectTunnel(effect.term))
+                case AskSnapshot():
+                    self._send_control(effect.tunnel, SnapshotRequest())
+                case WorkerRemoved():
+                    self.fleet.forget(effect)
+                case RoutesEnded():
+                    pass  # `Assignments` reports each closed route itself.
+                case WorkerUnavailable():
+                    self.order.release_all(effect.worker)
+                    self._report_loss(effect)
+                    self._feed(effect)
+
+    def _report_loss(self, event: WorkerUnavailable) -> None:
+        """Log and count a loss once per outage.
+
+        A restarting worker accepts tunnels before it has a new epoch. The registry attributes them to the dead epoch
+        from the endpoint map, and so reports that epoch as lost again.
+        """
+        if self._reported_lost_epochs.get(event.worker) == event.epoch:
+            return
+        self._reported_lost_epochs[event.worker] = event.epoch
+        self.losses[event.loss.value] += 1
+        emit = log.info if event.loss is Loss.RETIRED else log.warning
+        emit("worker unavailable", worker=event.worker, epoch=event.epoch, reason=event.loss.value)
+
+    def _on_heartbeat(self, pool: TunnelPool, accepted: HeartbeatAccepted) -> None:
+        """Update the fleet, and wake the requests that wait for a prefix or for capacity."""
+        heartbeat = accepted.heartbeat
+        self._reported_lost_epochs.pop(heartbeat.worker, None)
+        self.fleet.observe(accepted, now_ms())
+        if heartbeat.snapshot:
+            self._feed(WorkerConnected(heartbeat.worker, heartbeat.epoch))
+        if prefixes := updated_prefixes(heartbeat, self._machine.awaited_prefixes):
+            self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
+        self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
+        view = self.fleet.view(heartbeat.worker)
+        if self._machine.waiting and view is not None and not view.draining:
+            # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
+            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+
+    def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
+        """Tell the pool which epoch each of the worker's tunnels reaches.
+
+        Only one tunnel carries heartbeats. Unidentified tunnels to the same address are assumed to share its epoch.
+        """
+        record = self.registry.record(worker)
+        if record is None or not record.sequence:
+            return
+        addresses = self._addresses(record)
+        for tunnel_id, entry in self._tunnels.items():
+            if entry.worker == worker and not entry.epoch and entry.address in addresses:
+                self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
+        for tunnel_id in record.tunnels:
+            entry = self._tunnels[tunnel_id]
+            if entry.epoch != record.epoch:
+                entry.epoch = record.epoch
+                # Deferred because this may run inside the pool's own callback for the new tunnel.
+                asyncio.get_running_loop().call_soon(pool.identify, entry.tunnel, record.epoch)
+
+    def _addresses(self, record: WorkerRecord) -> set[str]:
+        return {self._tunnels[tunnel_id].address for tunnel_id in record.tunnels}
+
+    def _send_control(self, tunnel_id: int, message: ElectTunnel | SnapshotRequest) -> None:
+        entry = self._tunnels.get(tunnel_id)
+        if entry is None:
+            return
+        try:
+            entry.tunnel.try_control(self.codec.encode(message))
+        except ChannelFullError:
+            asyncio.get_running_loop().call_later(_CONTROL_RETRY_S, self._send_control, tunnel_id, message)
+        except TunnelClosedError:
+            return

@@ -1,5 +1,0 @@
-"""Check, identify and load a model folder that `services.worker.models` has found.
-
-`families` lists the supported architectures and refuses other features. `descriptor` reads the architecture from the
-config, `identity` derives the fingerprint under which KV cache is stored, and `load` puts the weights on a device.
-"""

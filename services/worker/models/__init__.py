@@ -1,5 +1,0 @@
-"""Find a model's files and identify its weights, for any engine and without PyTorch.
-
-`source` turns a model name into a local folder, using `libs.models.hub`, `gguf_convert` or the `tiny` test model.
-`content` hashes the folder's weights and chat template. Failures are `libs.models.errors.ModelError`s.
-"""

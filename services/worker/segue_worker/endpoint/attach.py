@@ -1,0 +1,161 @@
+"""Serves `Worker.Attach`: the long-lived tunnels on which routers send requests.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+A tunnel multiplexes one *route* per assignment. The first message on a route is the offer, and a cancel may follow.
+Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages, which
+belong to no route, configure the heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from types import TracebackType
+from typing import Any, Self
+
+from segue.controller.errors import WireError
+from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
+from segue.controller.wire.codec import TunnelCodec
+from segue.controller.wire.merging import merge_deltas
+from segue.service.logs import get_logger
+from segue.supervision import spawn
+from segue.tunnel import (
+    Carrier,
+    Closed,
+    CloseReason,
+    Counters,
+    Handlers,
+    Registry,
+    Route,
+    RouteClosedError,
+    Side,
+    Tunnel,
+    TunnelConfig,
+)
+from segue.tunnel.grpc_carrier import serve_tunnel
+from segue_worker.endpoint.errors import InvalidRequestError
+from segue_worker.endpoint.heartbeats import HeartbeatSender
+from segue_worker.endpoint.interpreter import Interpreter
+from segue_worker.endpoint.sinks import TunnelSink
+from segue_worker.endpoint.validation import validate_request
+
+log = get_logger(__name__)
+
+ROUTER_KEY = "segue-router"
+"""The gRPC metadata key that identifies the calling router process."""
+
+
+class AttachServer:
+    """Owns all tunnels from routers. Use it as an async context manager, which closes them on exit.
+
+    Attributes:
+        registry: The open tunnels and routes.
+        ignored_messages: Messages that had an unknown type or arrived in the wrong place.
+    """
+
+    def __init__(
+        self, interpreter: Interpreter, heartbeats: HeartbeatSender, config: TunnelConfig | None = None
+    ) -> None:
+        self.codec = TunnelCodec()
+        self.counters = Counters()
+        self.registry = Registry(counters=self.counters)
+        self.ignored_messages = 0
+        self._interpreter = interpreter
+        self._heartbeats = heartbeats
+        self._config = config or TunnelConfig()
+        self._tunnels: dict[int, Tunnel] = {}
+        self._readers: set[asyncio.Task[None]] = set()
+        self._closing = False
+
+    async def __aenter__(self) -> Self:
+        await self.registry.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+        for reader in self._readers:
+            reader.cancel()
+        if self._readers:
+            await asyncio.wait(self._readers)
+        await self.registry.__aexit__(exc_type, error, traceback)
+
+    def close(self) -> None:
+        """Close all tunnels gracefully and refuse new ones. It is safe to call this again."""
+        self._closing = True
+        for tunnel in tuple(self._tunnels.values()):
+            tunnel.close(CloseReason.SHUTDOWN, "the worker is shutting down")
+
+    async def serve(self, carrier: Carrier, context: Any) -> None:
+        """Handle one Attach call until its tunnel closes."""
+        handlers = Handlers(
+            merge=merge_deltas, accept=self._on_route, on_control=self._on_control, on_tunnel_lost=self._on_tunnel_lost
+        )
+        tunnel = Tunnel(carrier, self.registry, Side.ACCEPTING, handlers, self._config)
+        self._tunnels[tunnel.tunnel_id] = tunnel
+        metadata: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
+        self._heartbeats.add_tunnel(tunnel, str(metadata.get(ROUTER_KEY, "")))
+        if self._closing:
+            self.close()
+        try:
+            await serve_tunnel(tunnel, context)
+        finally:
+            del self._tunnels[tunnel.tunnel_id]
+            self._heartbeats.remove_tunnel(tunnel)
+
+    def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
+        log.info("tunnel closed", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)
+        self._interpreter.tunnel_lost(tunnel.tunnel_id)
+
+    def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
+        try:
+            message = self.codec.decode(payload)
+        except WireError as error:
+            log.warning("ignoring a malformed control message", peer=tunnel.peer, reason=error.reason)
+            return
+        match message:
+            case ElectTunnel():
+                self._heartbeats.elect(tunnel, message.term)
+            case SnapshotRequest():
+                self._heartbeats.send_snapshot(tunnel)
+            case _:
+                self.ignored_messages += 1
+
+    def _on_route(self, route: Route, payload: bytes) -> None:
+        try:
+            offer = self.codec.decode(payload)
+            if not isinstance(offer, Offer):
+                self.ignored_messages += 1
+                route.close(CloseReason.PROTOCOL, "the first message on a route must be an offer")
+                return
+            validate_request(offer.request)
+        except (WireError, InvalidRequestError) as error:
+            route.close(CloseReason.PROTOCOL, str(error))
+            return
+        sink = TunnelSink(route, self.codec, self._heartbeats)
+        reader = spawn(self._read_route(route, offer.assignment, sink), name="route reader")
+        self._readers.add(reader)
+        reader.add_done_callback(self._readers.discard)
+        self._interpreter.offer(offer, route.tunnel_id, sink)
+
+    async def _read_route(self, route: Route, assignment: AssignmentId, sink: TunnelSink) -> None:
+        """Handle the messages that follow the offer, until the route closes."""
+        while True:
+            try:
+                message = self.codec.decode(await route.receive())
+            except RouteClosedError as error:
+                # In the other cases the assignment has ended, or `_on_tunnel_lost` cancels it.
+                if error.closed.by_peer or error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
+                    self._interpreter.caller_disconnected(assignment, sink)
+                return
+            except WireError as error:
+                log.warning("closing a route after a malformed message", reason=error.reason)
+                self._interpreter.caller_disconnected(assignment, sink)
+                route.close(CloseReason.PROTOCOL, str(error))
+                return
+            if isinstance(message, Cancel):
+                self._interpreter.cancel(message.assignment, message.epoch)
+            else:
+                self.ignored_messages += 1

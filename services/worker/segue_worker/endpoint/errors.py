@@ -1,0 +1,67 @@
+"""Errors returned by the worker's gRPC methods. Each class sets its status code."""
+
+from __future__ import annotations
+
+import grpc
+
+from segue.controller.protocol import DeclineReason
+from segue.service.errors import ServiceError
+
+
+class DeclinedError(ServiceError):
+    """The worker declined a direct `Generate` call."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self, reason: DeclineReason, detail: str, retry_after_s: float) -> None:
+        super().__init__(
+            f"declined: {reason.name} ({detail})",
+            remedy="retry later or on another worker",
+            values={"reason": reason.name, "detail": detail},
+            retry_after_s=retry_after_s,
+        )
+
+
+class InvalidRequestError(ServiceError):
+    """The request is malformed, so no worker could run it."""
+
+    code = grpc.StatusCode.INVALID_ARGUMENT
+
+
+class StaleEpochError(ServiceError):
+    """The caller addressed a different process of this worker, usually one from before a restart."""
+
+    code = grpc.StatusCode.FAILED_PRECONDITION
+
+    def __init__(self, requested: int, epoch: int) -> None:
+        super().__init__(
+            f"the request is for epoch {requested}, but this process has epoch {epoch}",
+            remedy="read the worker's epoch from the endpoint map again",
+            values={"epoch": epoch},
+        )
+
+
+class ChunkMissingError(ServiceError):
+    """The requested chunk object is in neither RAM nor the SSD tier."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+
+class TooManyPeerStreamsError(ServiceError):
+    """The worker is already sending `max_peer_streams` chunk objects to peers."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self, detail: str) -> None:
+        super().__init__(f"busy: {detail}", remedy="use another source, or retry shortly", values={}, retry_after_s=0.1)
+
+
+class NotReadyError(ServiceError):
+    """The worker is still warming up or registering."""
+
+    code = grpc.StatusCode.UNAVAILABLE
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the worker is not ready yet", remedy="wait until its health is SERVING", values={}, retry_after_s=1.0
+        )

@@ -1,0 +1,316 @@
+"""Connects the worker's state machine to the engine, KV cache storage and callers.
+
+An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
+
+`WorkerMachine` decides what happens to each assignment (one attempt to run a request) but does no I/O. The interpreter
+passes it events and applies the effects that it returns. Everything here runs on the event loop without blocking.
+
+Memory safety rests on one rule: the machine releases a reservation only after `Quiesced`, and the interpreter sends
+`Quiesced` exactly once for each submitted job (on `JobEnded`) or stopped restore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from segue.controller.protocol import AssignmentId, Cancel, Offer, OfferReply, Pages, Result, Tier
+from segue.controller.worker.effects import (
+    Drained,
+    EmitDelta,
+    EmitResult,
+    Release,
+    Reply,
+    Reserve,
+    StartRestore,
+    StartRun,
+    Stop,
+    WorkerEffect,
+)
+from segue.controller.worker.events import (
+    CancelReceived,
+    DrainExpired,
+    DrainRequested,
+    Finished,
+    LaneGranted,
+    OfferReceived,
+    PrefillDone,
+    Quiesced,
+    ReservationMade,
+    ReservationRefused,
+    Restarted,
+    RunFailed,
+    TokensSampled,
+    TunnelLost,
+    WorkerEvent,
+)
+from segue.controller.worker.machine import Phase, WorkerMachine
+from segue.supervision import report_crash
+from segue_worker.endpoint.fault_injection import crash_if_triggered
+from segue_worker.endpoint.heartbeats import HeartbeatSender
+from segue_worker.endpoint.sinks import ResponseSink
+from segue_worker.endpoint.tracing import AssignmentTrace
+from segue_worker.engines.base import (
+    AdmissionError,
+    CheckpointRange,
+    Engine,
+    EngineEvent,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    PrefillProgress,
+    RangeCompleted,
+    Reservation,
+    TokensGenerated,
+)
+from segue_worker.kv_transfer.base import Checkpointer
+from segue_worker.kv_transfer.restore.manager import RestoreManager
+
+
+@dataclass(frozen=True, slots=True)
+class _Admitted:
+    """An assignment between its reservation and its release."""
+
+    offer: Offer
+    reservation: Reservation
+    trace: AssignmentTrace
+
+
+class Interpreter:
+    """Takes each assignment from its offer to its result.
+
+    Attributes:
+        accepted: Offers accepted since startup.
+        results: Results since startup, by status.
+        drained: Set once a drain has started and no assignment is left.
+        cancelled_by_drain: Assignments cancelled because the drain's grace period ended.
+    """
+
+    def __init__(
+        self,
+        machine: WorkerMachine,
+        engine: Engine,
+        restores: RestoreManager,
+        checkpointer: Checkpointer,
+        heartbeats: HeartbeatSender,
+        crash_on: tuple[int, ...] = (),
+    ) -> None:
+        self.machine = machine
+        self.accepted = 0
+        self.results: Counter[str] = Counter()
+        self.drained = asyncio.Event()
+        self.cancelled_by_drain = 0
+        self._engine = engine
+        self._restores = restores
+        self._checkpointer = checkpointer
+        self._heartbeats = heartbeats
+        self._crash_on = crash_on
+        self._admitted: dict[AssignmentId, _Admitted] = {}
+        self._sinks: dict[AssignmentId, ResponseSink] = {}
+        # The sink of the offer being handled. It joins `_sinks` only if accepted, since its id may be a duplicate.
+        self._offer_sink: ResponseSink | None = None
+        self._held_results: list[tuple[ResponseSink, Result]] | None = None
+        self._events: deque[WorkerEvent] = deque()
+        self._dispatching = False
+
+    @property
+    def idle(self) -> bool:
+        """Whether no assignment, reservation or response stream is left."""
+        return not (len(self.machine) or self._admitted or self._sinks)
+
+    # --- Commands ---
+
+    def set_epoch(self, epoch: int) -> None:
+        """Start accepting offers addressed to the epoch that the catalog gave this process."""
+        self._dispatch(Restarted(epoch))
+
+    def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
+        """Accept or decline an offer. The reply is in `sink` when this returns."""
+        self._offer_sink = sink
+        try:
+            self._dispatch(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
+        finally:
+            self._offer_sink = None
+
+    def cancel(self, assignment: AssignmentId, epoch: int | None = None) -> None:
+        """Cancel an assignment. The call is ignored if it gives an epoch other than this process's."""
+        self._dispatch(CancelReceived(Cancel(assignment, self.machine.epoch if epoch is None else epoch)))
+
+    def cancel_all(self) -> None:
+        for assignment in self.machine.assignments():
+            self.cancel(assignment)
+
+    def caller_disconnected(self, assignment: AssignmentId, sink: ResponseSink) -> None:
+        """Cancel the assignment if it belongs to `sink`. A declined duplicate must not cancel the original."""
+        if self._sinks.get(assignment) is sink:
+            self.cancel(assignment)
+
+    def tunnel_lost(self, tunnel_id: int) -> None:
+        """Cancel all assignments that were offered on a tunnel."""
+        self._dispatch(TunnelLost(tunnel_id))
+
+    def drain(self) -> None:
+        """Decline all further offers, and set `drained` when the running assignments have ended."""
+        self._dispatch(DrainRequested())
+        self._heartbeats.send_soon()
+
+    def expire_drain(self) -> None:
+        """Cancel the assignments that have outlived the drain's grace period."""
+        self._dispatch(DrainExpired())
+
+    # --- Engine events ---
+
+    def on_engine_events(self, events: Sequence[EngineEvent]) -> None:
+        """Handle the events of one engine step.
+
+        Results are sent last, after a heartbeat. A client may send its next turn as soon as it has the result, and
+        the router must know by then that the prefix is cached here.
+        """
+        self._held_results = []
+        try:
+            for event in events:
+                self._on_engine_event(event)
+        finally:
+            results, self._held_results = self._held_results, None
+            if results:
+                self._heartbeats.send_now()
+            for sink, result in results:
+                sink.send(result)
+                sink.close()
+
+    def _on_engine_event(self, event: EngineEvent) -> None:
+        assignment = event.assignment
+        admitted = self._admitted[assignment]
+        if isinstance(event, PrefillProgress | PrefillFinished):
+            crash_if_triggered(admitted.offer.request, self._crash_on)
+        match event:
+            case JobStarted():
+                admitted.trace.start_prefill()
+                self._dispatch(LaneGranted(assignment))
+            case PrefillFinished():
+                admitted.trace.start_decode()
+                # Advertise the prompt now: a client that stops the answer early does not wait for the result.
+                self._heartbeats.send_soon()
+                self._dispatch(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
+            case TokensGenerated():
+                self._dispatch(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
+            case RangeCompleted():
+                self._checkpoint(admitted.offer, event.range)
+            case JobEnded():
+                self._on_job_ended(event)
+
+    def _on_job_ended(self, event: JobEnded) -> None:
+        assignment = event.assignment
+        if event.error:
+            self._dispatch(RunFailed(assignment, event.error, event.invalid))
+        elif not event.cancelled:
+            self._dispatch(Finished(assignment, event.finish_reason))
+        elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.
+            self._dispatch(RunFailed(assignment, "the engine shut down"))
+        self._dispatch(Quiesced(assignment))
+
+    # --- State machine effects ---
+
+    def _dispatch(self, event: WorkerEvent) -> None:
+        """Run an event through the machine. Events caused by its effects wait until all those effects are applied."""
+        self._events.append(event)
+        if self._dispatching:
+            return
+        self._dispatching = True
+        try:
+            while self._events:
+                for effect in self.machine.handle(self._events.popleft(), time.monotonic() * 1e3):
+                    self._apply(effect)
+        except Exception as error:
+            # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
+            # callbacks and gRPC handlers would only log the error.
+            report_crash("worker state machine crashed", error)
+            raise
+        finally:
+            self._dispatching = False
+
+    def _apply(self, effect: WorkerEffect) -> None:
+        match effect:
+            case Reserve():
+                self._dispatch(self._reserve(effect.offer))
+            case Reply():
+                self._send_reply(effect.reply)
+            case StartRestore():
+                self._restores.start(effect.offer, self._admitted[effect.offer.assignment].reservation, self._dispatch)
+            case StartRun():
+                self._engine.submit(effect.assignment)
+            case Stop():
+                if not self._restores.stop(effect.assignment):
+                    self._engine.cancel(effect.assignment)
+            case EmitDelta():
+                self._sinks[effect.delta.assignment].send(effect.delta)
+            case EmitResult():
+                self._send_result(effect.result)
+            case Release():
+                self._release(effect.assignment)
+            case Drained():
+                self.cancelled_by_drain = effect.cancelled
+                self.drained.set()
+
+    def _reserve(self, offer: Offer) -> ReservationMade | ReservationRefused:
+        assignment, trace = offer.assignment, AssignmentTrace(offer)
+        queue_ms = self._engine.queue_ms()  # Read first, so that it excludes this request.
+        try:
+            with trace.reserving():
+                reservation = self._engine.reserve(
+                    assignment, offer.request, min_cached_tokens=_expected_cached_tokens(offer), chain=offer.chain
+                )
+        except AdmissionError as error:
+            return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
+        self._admitted[assignment] = _Admitted(offer, reservation, trace)
+        self._checkpointer.note_prompt(offer.fingerprint, offer.request.tenant_salt, offer.request.tokens)
+        return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
+
+    def _send_reply(self, reply: OfferReply) -> None:
+        sink = self._offer_sink
+        assert sink is not None, "reservations are synchronous, so every reply is sent from inside `offer`"
+        sink.send(reply)
+        if reply.accepted:
+            self.accepted += 1
+            self._sinks[reply.assignment] = sink
+        else:
+            sink.close()
+
+    def _send_result(self, result: Result) -> None:
+        self.results[result.status.name.lower()] += 1
+        if result.assignment not in self._admitted:
+            return  # Its reservation crashed, and the worker is shutting down.
+        self._admitted[result.assignment].trace.finish(result)
+        sink = self._sinks.pop(result.assignment)
+        if self._held_results is not None:
+            self._held_results.append((sink, result))
+        else:
+            sink.send(result)
+            sink.close()
+
+    def _release(self, assignment: AssignmentId) -> None:
+        offer = self._admitted.pop(assignment).offer
+        for token_range in self._engine.release(assignment):
+            self._checkpoint(offer, token_range)
+        # An assignment whose tunnel was lost ends without a result, so its sink is still open.
+        if (sink := self._sinks.pop(assignment, None)) is not None:
+            sink.close()
+        self._heartbeats.send_soon()
+
+    def _checkpoint(self, offer: Offer, token_range: CheckpointRange) -> None:
+        self._checkpointer.offer(replace(token_range, traceparent=offer.request.trace.traceparent))
+
+    def _page_counts(self) -> Pages:
+        return self._engine.stats().largest_group
+
+
+def _expected_cached_tokens(offer: Offer) -> int:
+    """Return the prefix length that the router assumed to be on this worker's device."""
+    if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
+        return min(offer.candidate.cached_tokens, offer.request.processed)
+    if offer.chain:  # The chunks to restore are useless without everything before them.
+        return min(offer.chain[0].chunk.start, offer.request.processed)
+    return 0

@@ -1,0 +1,131 @@
+"""Collects the worker's state for heartbeats, `Describe` calls and its catalog registration."""
+
+from __future__ import annotations
+
+import ipaddress
+from dataclasses import dataclass
+from typing import cast
+
+from segue.contracts.v1 import catalog_pb2, worker_pb2
+from segue.controller.catalog_facts import Endpoint
+from segue.controller.protocol import Gone, Heartbeat, Load, Resident, Tier
+from segue.controller.wire.convert import to_proto
+from segue.controller.worker.machine import WorkerMachine
+from segue_worker.engines.base import Engine
+from segue_worker.kv_transfer.base import KVStorage
+
+
+@dataclass(frozen=True, slots=True)
+class ResidencyCursor:
+    """Marks which cached prefixes a router has been sent, so that its next heartbeat can carry only changes."""
+
+    device_version: int
+    ram_version: int
+    inflight_hashes: frozenset[str]
+
+
+class Observer:
+    """A read-only view of the state machine, the engine and storage.
+
+    Attributes:
+        address: The HOST:PORT advertised to routers and peers. Empty until the gRPC server is bound.
+    """
+
+    def __init__(self, worker_id: str, zone: str, machine: WorkerMachine, engine: Engine, storage: KVStorage) -> None:
+        self.worker_id = worker_id
+        self.address = ""
+        self.info = engine.describe()
+        self._zone = zone
+        self._machine = machine
+        self._engine = engine
+        self._storage = storage
+
+    def endpoint(self) -> Endpoint:
+        """Return this worker's entry for the catalog's endpoint map."""
+        return Endpoint(
+            self.worker_id,
+            self._machine.epoch,
+            self.address,
+            self._zone,
+            address_family(self.address),
+            (self.info.model.fingerprint,),
+            self._engine.stats().largest_group.total,
+            self._storage.volume_id,
+        )
+
+    def load(self) -> Load:
+        """Return the current queue time, assignment counts and page counts."""
+        return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group)
+
+    def heartbeat(self, sequence: int, cursor: ResidencyCursor | None) -> tuple[Heartbeat, ResidencyCursor]:
+        """Build a heartbeat with the changes since `cursor`, or a snapshot if the cursor is None or too old.
+
+        Returns:
+            The heartbeat, and the cursor to use once it has been sent.
+        """
+        # A snapshot replaces the router's view of every tier, so if either source needs one, both must give one.
+        device = self._engine.residency_since(cursor.device_version if cursor else None)
+        ram = self._storage.ram_journal.since(cursor.ram_version if cursor and not device.snapshot else None)
+        if ram.snapshot and not device.snapshot:
+            device = self._engine.residency_since(None)
+
+        on_device = {prefix.hash for prefix in device.added}
+        inflight = [prefix for prefix in self._engine.inflight_prefixes() if prefix.hash not in on_device]
+        inflight_hashes = frozenset(prefix.hash for prefix in inflight)
+        in_ram = [
+            Resident(digest, chunk.end, Tier.RAM, chunk.fingerprint, groups=chunk.groups)
+            for digest, chunk in ram.added.items()
+        ]
+        gone = [Gone(digest, Tier.GPU) for digest in device.removed]
+        gone += [Gone(digest, Tier.RAM) for digest in ram.removed]
+        if cursor is not None and not device.snapshot:
+            gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
+
+        heartbeat = Heartbeat(
+            worker=self.worker_id,
+            epoch=self._machine.epoch,
+            sequence=sequence,
+            node=self._storage.volume_id,
+            draining=self._machine.draining,
+            load=self.load(),
+            lanes=self.info.lanes,
+            page_tokens=self.info.page_size,
+            max_context=self.info.model.max_context,
+            models=(self.info.model.fingerprint,),
+            prefill=tuple(self._engine.prefill_costs()),
+            decode=tuple(self._engine.decode_costs()),
+            tiers=tuple(self._storage.tier_costs()),
+            resident=(*device.added, *in_ram, *inflight),
+            gone=tuple(gone),
+            snapshot=device.snapshot,
+            bytes_per_token=self.info.layout.bytes_per_token,
+            max_num_batched_tokens=self.info.max_num_batched_tokens,
+        )
+        return heartbeat, ResidencyCursor(device.version, ram.version, inflight_hashes)
+
+    def describe(self) -> worker_pb2.DescribeResponse:
+        """Build the response to `Worker.Describe`."""
+        snapshot, _ = self.heartbeat(0, None)
+        disk, checkpoints = self._storage.disk_usage(), self._storage.checkpointer.status()
+        response = worker_pb2.DescribeResponse(
+            endpoint=cast(catalog_pb2.Endpoint, to_proto(self.endpoint())),
+            models=[cast(catalog_pb2.Model, to_proto(self.info.model))],
+            observation=cast(worker_pb2.Heartbeat, to_proto(snapshot)),
+            pages={name: cast(worker_pb2.Pages, to_proto(pages)) for name, pages in self._engine.stats().pages.items()},
+            disk_bytes=disk.used,
+            disk_cap_bytes=disk.cap,
+            checkpoints_pending=checkpoints.pending,
+            checkpoints_deferred=checkpoints.deferred,
+        )
+        for assignment in self._machine.assignments():
+            response.assignments.add(request_id=assignment.request_id, attempt=assignment.attempt)
+        return response
+
+
+def address_family(address: str) -> str:
+    """Return "ipv4" or "ipv6" for a HOST:PORT. Host names count as ipv4."""
+    try:
+        version = ipaddress.ip_address(address.rpartition(":")[0].strip("[]")).version
+    except ValueError:
+        return "ipv4"
+    return f"ipv{version}"

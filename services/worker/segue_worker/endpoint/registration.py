@@ -1,0 +1,208 @@
+"""Registers the worker in the catalog's endpoint map and renews its lease.
+
+The first registration gives the process an *epoch*, a number larger than that of any earlier process with the same
+worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
+the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import cast
+
+import grpc
+
+from segue.backoff import Backoff
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.controller.catalog_facts import Endpoint, Model
+from segue.controller.wire.convert import to_proto
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+
+log = get_logger(__name__)
+
+_CALL_TIMEOUT_S = 3.0
+_FIRST_RETRY_S = 0.5
+_MAX_RETRY_S = 10.0
+_RETRYABLE = frozenset(
+    {
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.RESOURCE_EXHAUSTED,
+        grpc.StatusCode.ABORTED,
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.UNKNOWN,
+        grpc.StatusCode.INTERNAL,
+    }
+)
+
+
+class CatalogUnavailableError(StartError):
+    """The catalog could not be reached at startup."""
+
+
+class RegistrationRefusedError(StartError):
+    """The catalog rejected the registration, and retrying would not help."""
+
+
+class DuplicateWorkerError(RuntimeError):
+    """A newer process has registered the same worker id."""
+
+    def __init__(self, worker_id: str, epoch: int, latest_epoch: int | None = None) -> None:
+        successor = f"epoch {latest_epoch}" if latest_epoch else "a newer process"
+        super().__init__(
+            f"duplicate worker id {worker_id!r}: {successor} has replaced this process (epoch {epoch}); "
+            "give each worker its own worker_id, or stop the other process"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Lease:
+    """A granted lease. Its lifetime counts from when the request was sent, because the reply may have been delayed."""
+
+    epoch: int
+    lease_id: int
+    ttl_s: float
+    requested_at: float
+
+    @property
+    def expired(self) -> bool:
+        return time.monotonic() >= self.requested_at + self.ttl_s
+
+
+class Registration:
+    """One worker process's entry in the catalog. Call `register` once, then keep `run` running."""
+
+    def __init__(self, channel: grpc.aio.Channel, catalog_address: str, worker_id: str) -> None:
+        self.worker_id = worker_id
+        self.reregistrations = 0
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._catalog_address = catalog_address
+        self._request = catalog_pb2.RegisterRequest()
+        self._lease: _Lease | None = None
+        self._deregistered = False
+
+    @property
+    def registered(self) -> bool:
+        """Whether the worker holds a lease that has not expired by the local clock."""
+        return self._lease is not None and not self._lease.expired and not self._deregistered
+
+    async def register(
+        self, endpoint: Endpoint, models: Sequence[Model], names: Sequence[str], timeout_s: float
+    ) -> int:
+        """Register the endpoint with its models and their served names, and return the new epoch.
+
+        Raises:
+            CatalogUnavailableError: If the catalog is still unreachable after `timeout_s`.
+            RegistrationRefusedError: If the catalog rejects the request.
+        """
+        self._request = catalog_pb2.RegisterRequest(
+            endpoint=cast(catalog_pb2.Endpoint, to_proto(endpoint)),
+            models=[cast(catalog_pb2.Model, to_proto(model)) for model in models],
+            names=names,
+        )
+        deadline = time.monotonic() + timeout_s
+        failures = 0
+        while True:
+            try:
+                self._lease = await self._request_lease(epoch=0)
+                return self._lease.epoch
+            except grpc.aio.AioRpcError as error:
+                if error.code() not in _RETRYABLE:
+                    raise RegistrationRefusedError(
+                        f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
+                        remedy="correct the setting that the message names",
+                    ) from error
+                if time.monotonic() >= deadline:
+                    raise CatalogUnavailableError(
+                        f"catalog unavailable at {self._catalog_address} after {timeout_s:g} s ({_status(error)})",
+                        remedy="start it, or correct the setting `catalog`",
+                    ) from error
+                if not failures:
+                    log.warning("waiting for the catalog", target=self._catalog_address, error=_status(error))
+            failures += 1
+            await asyncio.sleep(min(_retry_delay_s(failures, _MAX_RETRY_S), deadline - time.monotonic()))
+
+    async def run(self) -> None:
+        """Renew the lease until `deregister` is called, retrying through catalog outages of any length.
+
+        Raises:
+            DuplicateWorkerError: If a newer process has registered this worker id.
+        """
+        failures = 0
+        while not self._deregistered:
+            lease = self._lease
+            assert lease is not None, "call register() first"
+            try:
+                if lease.expired:
+                    await self._reregister(lease.epoch)
+                else:
+                    await self._renew(lease)
+                failures = 0
+                delay_s = lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - jitter
+            except grpc.aio.AioRpcError as error:
+                log.warning(
+                    "catalog unavailable; retrying",
+                    target=self._catalog_address,
+                    error=_status(error),
+                    registered=self.registered,
+                )
+                failures += 1
+                delay_s = _retry_delay_s(failures, min(_MAX_RETRY_S, lease.ttl_s / 2))
+            await asyncio.sleep(delay_s)
+
+    async def deregister(self) -> None:
+        """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
+        if self._deregistered or self._lease is None:
+            return
+        self._deregistered = True
+        request = catalog_pb2.DeregisterRequest(worker=self.worker_id, epoch=self._lease.epoch)
+        try:
+            await self._stub.Deregister(request, timeout=_CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            log.warning("deregistration failed; the lease will expire instead", error=_status(error))
+
+    async def _renew(self, lease: _Lease) -> None:
+        request = catalog_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
+        requested_at = time.monotonic()
+        try:
+            response = await self._stub.KeepAlive(request, timeout=_CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.NOT_FOUND:
+                raise
+            await self._reregister(lease.epoch)
+            return
+        if response.latest_epoch > lease.epoch:
+            raise DuplicateWorkerError(self.worker_id, lease.epoch, response.latest_epoch)
+        self._lease = _Lease(lease.epoch, lease.lease_id, response.ttl_ms / 1e3, requested_at)
+
+    async def _reregister(self, epoch: int) -> None:
+        if self._deregistered:  # A drain removed the lease while a renewal was in flight.
+            return
+        try:
+            self._lease = await self._request_lease(epoch)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
+                raise DuplicateWorkerError(self.worker_id, epoch) from error
+            raise
+        self.reregistrations += 1
+        log.info("registered again after losing the lease", epoch=epoch)
+
+    async def _request_lease(self, epoch: int) -> _Lease:
+        """Call Register. Epoch 0 asks the catalog for a new epoch."""
+        self._request.epoch = epoch
+        requested_at = time.monotonic()
+        response = await self._stub.Register(self._request, timeout=_CALL_TIMEOUT_S)
+        return _Lease(response.epoch, response.lease_id, response.ttl_ms / 1e3, requested_at)
+
+
+def _retry_delay_s(failures: int, max_s: float) -> float:
+    return Backoff(_FIRST_RETRY_S, max_s, jitter=1.0).delay_s(failures, random.random())  # noqa: S311 - jitter
+
+
+def _status(error: grpc.aio.AioRpcError) -> str:
+    return f"{error.code().name}: {error.details()}"

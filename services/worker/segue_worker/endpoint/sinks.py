@@ -1,0 +1,104 @@
+"""Response sinks carry an assignment's offer reply, token deltas and result back to its caller.
+
+A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged deltas, and
+messages for a disconnected caller are dropped.
+
+A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import replace
+from typing import Protocol, cast
+
+from segue.contracts.v1 import worker_pb2 as pb
+from segue.controller.protocol import Delta, OfferReply, Result
+from segue.controller.wire.codec import TunnelCodec
+from segue.controller.wire.convert import to_proto
+from segue.controller.wire.merging import extend_delta
+from segue.tunnel import CloseReason, PayloadTooLargeError, Route, RouteClosedError
+from segue_worker.endpoint.heartbeats import HeartbeatSender
+
+
+class ResponseSink(Protocol):
+    """The destination of one assignment's responses."""
+
+    def send(self, response: OfferReply | Delta | Result) -> None:
+        """Queue a response."""
+        ...
+
+    def close(self) -> None:
+        """End the stream after the queued responses. Repeated calls have no effect."""
+        ...
+
+
+class TunnelSink:
+    """Sends responses to a router on the assignment's tunnel route.
+
+    If the route overflows, the tunnel closes it, which cancels the assignment.
+    """
+
+    def __init__(self, route: Route, codec: TunnelCodec, heartbeats: HeartbeatSender) -> None:
+        self._route = route
+        self._codec = codec
+        self._heartbeats = heartbeats
+
+    def send(self, response: OfferReply | Delta | Result) -> None:
+        if isinstance(response, Result):
+            # The result may overtake a heartbeat on another tunnel. This number lets the router wait for it.
+            response = replace(response, heartbeat=self._heartbeats.last_sequence(self._route.tunnel_id))
+        try:
+            self._route.post(self._codec.encode(response))
+        except RouteClosedError:
+            return
+        except PayloadTooLargeError:
+            self._route.close(CloseReason.PROTOCOL, "a message exceeds the tunnel's frame size")
+
+    def close(self) -> None:
+        self._route.close(CloseReason.DONE)
+
+
+class StreamSink:
+    """Buffers responses for a direct `Generate` call. The request's `max_new_tokens` bounds the buffer.
+
+    Attributes:
+        declined: The reply, if the offer was declined. The servicer turns it into a gRPC status.
+    """
+
+    def __init__(self) -> None:
+        self.declined: OfferReply | None = None
+        self._buffer: deque[pb.WorkerGenerateResponse] = deque()
+        self._changed = asyncio.Event()
+        self._closed = False
+
+    def send(self, response: OfferReply | Delta | Result) -> None:
+        match response:
+            case OfferReply(accepted=False):
+                self.declined = response
+            case OfferReply():
+                self._buffer.append(pb.WorkerGenerateResponse(accepted=cast(pb.OfferReply, to_proto(response))))
+            case Delta():
+                self._append_delta(cast(pb.Delta, to_proto(response)))
+            case Result():
+                self._buffer.append(pb.WorkerGenerateResponse(result=cast(pb.Result, to_proto(response))))
+        self._changed.set()
+
+    def close(self) -> None:
+        self._closed = True
+        self._changed.set()
+
+    async def receive(self) -> pb.WorkerGenerateResponse | None:
+        """Wait for the next response, or return None at the end. The gRPC call's deadline bounds the wait."""
+        while not self._buffer:
+            if self._closed:
+                return None
+            self._changed.clear()
+            await self._changed.wait()
+        return self._buffer.popleft()
+
+    def _append_delta(self, delta: pb.Delta) -> None:
+        merged = self._buffer and self._buffer[-1].HasField("delta") and extend_delta(self._buffer[-1].delta, delta)
+        if not merged:
+            self._buffer.append(pb.WorkerGenerateResponse(delta=delta))

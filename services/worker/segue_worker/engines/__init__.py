@@ -1,0 +1,13 @@
+"""Inference engines: each runs a model and owns its KV cache on the device.
+
+- `base` defines the `Engine` interface that the rest of the worker uses.
+- `native` runs Hugging Face models with PyTorch.
+- `echo` runs no model. It repeats the prompt at a configured speed, for demos and tests.
+- `paged` holds what those two share: admission and prefix caching on `segue.paging`, and the batch scheduler.
+- `vllm` runs vLLM in a child process.
+- `costs` turns measured step times into the predictions that routers use.
+- `grammar` and `validation` make every engine follow the same grammars and reject the same sampling parameters.
+
+To add an engine, implement `base.Engine` in a new folder, add it to the `engine` setting and server.py, and list
+it in tests/services/worker/engines/test_conformance.py.
+"""

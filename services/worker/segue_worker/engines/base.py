@@ -1,0 +1,443 @@
+"""The interface between the worker and an inference engine.
+
+An engine owns the model, the scheduler and the KV cache on the device. The worker owns routing messages, storage tiers,
+verification and the catalog. The two talk in tokens and token ranges, never in page ids or device tensors, so an engine
+may use any allocator and may run in another process.
+
+One *assignment* (an attempt to run a request on this worker) goes through these calls:
+
+    call                           caller            when
+    reserve                        interpreter       an offer arrives
+    plan_load, load, finish_load   restore manager   only if the reservation lists chunks to restore
+    submit                         interpreter       the cached prefix is in place
+    (events)                       engine            once per step, ending with JobEnded
+    cancel                         interpreter       optional, any time after submit
+    release                        interpreter       after JobEnded, or instead of submit
+
+Checkpoints outlive their assignment. The engine announces each completed token range with `RangeCompleted` or from
+`release`. The checkpointer may then `capture` it, and always ends with `settle_checkpoint`.
+
+An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
+
+- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. It is scheduled
+  before waiting new requests, because its client is in the middle of a stream.
+- A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
+  allowed wherever it may end, even before `min_tokens` if nothing else is.
+- A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
+- A prompt's full pages can be shared from its first output token on, which is when its other choices arrive.
+
+Threads: `capture` is called on the checkpointer's capture thread and may block. Everything else, including the event
+sink, runs on the worker's event loop. Methods that are not `async` must answer from local state without waiting for a
+device step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from segue.chunks.cost import CostMeter
+from segue.continuation.layout import Layout
+from segue.continuation.objects import ObjectView
+from segue.controller.catalog_facts import ChunkEntry, LayerGroup, Model
+from segue.controller.protocol import (
+    NO_PROMPT_LOGPROBS,
+    AssignmentId,
+    DeclineReason,
+    DecodeCost,
+    FinishReason,
+    GenerationRequest,
+    Pages,
+    PrefillCost,
+    PromptLogprobs,
+    Resident,
+    TierCost,
+    TokenLogprobs,
+)
+from segue.paging.ranges import CheckpointRange as CheckpointRange
+
+MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
+
+# --- Description and statistics ---
+
+
+@dataclass(frozen=True, slots=True)
+class EngineInfo:
+    """Properties of an engine that never change while it runs.
+
+    Attributes:
+        model: The model as registered in the catalog. Its fingerprint must cover everything that affects KV bytes.
+        served_model_name: The name that clients use.
+        layout: The KV cache's layer groups, with their shapes and attention windows.
+        page_size: Tokens per KV cache page (vLLM's block size).
+        lanes: Maximum sequences in one batch.
+        max_num_batched_tokens: Maximum tokens in one step.
+    """
+
+    model: Model
+    served_model_name: str
+    layout: Layout
+    page_size: int
+    lanes: int
+    max_num_batched_tokens: int
+
+
+def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
+    """Convert a KV cache layout to the form used in `Model.groups`."""
+    return tuple(
+        LayerGroup(group.name, group.layers, group.window or 0, group.kv_heads, group.head_dim, group.dtype)
+        for group in layout.groups
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class EngineStats:
+    """KV cache usage and counters.
+
+    Attributes:
+        pages: Current page counts by layer group name.
+        evicted_pages: Pages evicted since startup, by reason.
+        coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
+        late_events: Loads and steps that were ignored because they finished after their pages were released.
+        preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
+        prefilled_tokens: Prompt tokens computed since startup by the count of an external scheduler, if there is one.
+    """
+
+    pages: Mapping[str, Pages]
+    evicted_pages: Mapping[str, int]
+    coalesced_jobs: int = 0
+    late_events: int = 0
+    preemptions: int = 0
+    prefilled_tokens: int | None = None
+
+    @property
+    def largest_group(self) -> Pages:
+        """Page counts of the largest layer group, which routers treat as the worker's capacity."""
+        return max(self.pages.values(), key=lambda pages: pages.total)
+
+
+@dataclass(frozen=True, slots=True)
+class ResidencyUpdate:
+    """Changes to the set of prefixes cached on the device.
+
+    Attributes:
+        version: The value to pass to the next `Engine.residency_since` call.
+        added: Prefixes that became available.
+        removed: Hashes of prefixes that were evicted.
+        snapshot: If true, `added` is the complete set and replaces all earlier updates.
+    """
+
+    version: int
+    added: tuple[Resident, ...]
+    removed: tuple[str, ...]
+    snapshot: bool
+
+
+# --- Admission ---
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The result of a successful `Engine.reserve`.
+
+    Attributes:
+        cached_tokens: Length of the prompt prefix that is already on the device.
+        chunks_to_restore: The offered chunks that extend that prefix, in order.
+    """
+
+    cached_tokens: int
+    chunks_to_restore: tuple[ChunkEntry, ...]
+
+
+class AdmissionError(Exception):
+    """The engine cannot admit a request. `reason` is INSUFFICIENT_PAGES or PREFIX_GONE."""
+
+    def __init__(self, reason: DeclineReason, detail: str) -> None:
+        super().__init__(detail)
+        self.reason = reason
+
+
+class InvalidJobError(ValueError):
+    """No worker could run the request. Engines report this as `JobEnded.invalid`; it must not quote tenant data."""
+
+
+# --- Events, in the order in which a job (a submitted assignment) produces them ---
+
+
+@dataclass(frozen=True, slots=True)
+class JobStarted:
+    """Prefill is starting at position `cached_tokens`, which may be later than the reservation reported."""
+
+    assignment: AssignmentId
+    cached_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillProgress:
+    """A step of chunked prefill, other than the last, has computed the prompt up to position `end`."""
+
+    assignment: AssignmentId
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillFinished:
+    """The whole prompt is computed. The optional timings help routers calibrate their TTFT predictions.
+
+    Attributes:
+        computed_tokens: Prompt tokens that this job computed rather than reused.
+        first_token_ms: Part of the time since `JobStarted` that went to sampling the first token.
+        queued_ms: Part of that time that went to earlier prompts in the same batch.
+    """
+
+    assignment: AssignmentId
+    computed_tokens: int
+    first_token_ms: float = 0.0
+    queued_ms: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class TokensGenerated:
+    """Output tokens from one step, including a stop token.
+
+    Attributes:
+        logprobs: One entry per token if requested. The values are finite and come from the raw logits.
+        prompt_logprobs: Set with the job's first token if the request `scores_prompt`.
+    """
+
+    assignment: AssignmentId
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+
+@dataclass(frozen=True, slots=True)
+class RangeCompleted:
+    """A full chunk of KV cache, from prefill or decode, is final and can be captured. Chunks arrive in order."""
+
+    assignment: AssignmentId
+    range: CheckpointRange
+
+
+@dataclass(frozen=True, slots=True)
+class JobEnded:
+    """A job's last event: the device no longer touches its memory.
+
+    Exactly one of `finish_reason`, `error` and `cancelled` is set. `invalid` marks an error as the request's own fault,
+    which reaches the client as a 400 and is not retried.
+    """
+
+    assignment: AssignmentId
+    finish_reason: FinishReason = FinishReason.UNSPECIFIED
+    error: str = ""
+    cancelled: bool = False
+    invalid: bool = False
+
+    @classmethod
+    def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:
+        return cls(assignment, error=str(error) or type(error).__name__, invalid=isinstance(error, InvalidJobError))
+
+
+EngineEvent = JobStarted | PrefillProgress | PrefillFinished | TokensGenerated | RangeCompleted | JobEnded
+EventSink = Callable[[Sequence[EngineEvent]], None]
+
+
+# --- KV cache transfer ---
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRange:
+    """Token positions [start, end) in one layer group."""
+
+    group: str
+    start: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkLoad:
+    """The parts of one stored chunk that the engine needs.
+
+    Attributes:
+        node: The chunk's catalog entry.
+        tokens: The request's token ids in this chunk, for verifying the stored objects.
+        ranges: The ranges to load. A sliding-window group is absent if the chunk lies before its window.
+    """
+
+    node: ChunkEntry
+    tokens: tuple[int, ...]
+    ranges: tuple[GroupRange, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GroupKV:
+    """Keys (after RoPE) and values of one layer group in host memory, by layer index.
+
+    Each buffer is contiguous `[tokens, kv_heads, head_dim]` in the group's dtype; bfloat16 is given as 16-bit integers.
+    """
+
+    keys: Mapping[int, memoryview]
+    values: Mapping[int, memoryview]
+
+
+class KVConnector(Protocol):
+    """The part of an engine that `kv_transfer` uses to copy KV cache to and from the device."""
+
+    @property
+    def load_meter(self) -> CostMeter:
+        """Measured cost of `load`, which is added to each storage tier's own cost."""
+        ...
+
+    def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
+        """List what must be loaded so that prefill can start at the end of the last chunk.
+
+        The restore manager calls this between `reserve` and `submit`, with `Reservation.chunks_to_restore`. If a
+        chunk is unavailable it calls again with fewer chunks, because a sliding window then needs earlier
+        tokens. The new plan replaces the old one and omits what is already loaded.
+        """
+        ...
+
+    async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
+        """Copy one planned chunk into the engine without stalling decode. The restorer calls this in plan order.
+
+        `objects` holds one verified stored object for each of `chunk.ranges`. The caller frees them afterwards, so a
+        cancelled call must finish or abort its copy before it raises.
+        """
+        ...
+
+    def finish_load(self, assignment: AssignmentId, end: int) -> int:
+        """End a restore that loaded chunks up to position `end`. The restore manager calls this once, last.
+
+        Returns:
+            The usable prefix length: `end` if every layer group is complete there, otherwise the reserved length.
+        """
+        ...
+
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
+        """Copy an announced, unsettled range to host memory.
+
+        The checkpointer calls this on its capture thread, one call at a time, while decode continues. A waiting
+        checkpoint must not block admission, so the range may have been evicted by then.
+
+        Returns:
+            KV cache by layer group name, without `skip_groups` and groups whose sliding window has left the range.
+            None if the range is gone.
+        """
+        ...
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record that the checkpointer has stored (`durable`) or dropped a range. Unknown ranges are ignored."""
+        ...
+
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        """Return the unsettled ranges evicted since the last call. The checkpointer polls this to drop them early."""
+        ...
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        """Announce a sequence's ranges again from position 0, after the checkpointer found a gap before `failed`.
+
+        Returns:
+            The ranges that are not already pending, in order; the caller must settle each. Empty if the sequence was
+            evicted, or was already backfilled since a request last started or ended on it.
+        """
+        ...
+
+
+class Engine(KVConnector, Protocol):
+    """An inference engine. The module docstring gives the order of calls and their threads."""
+
+    # Lifecycle: called by `Worker`.
+
+    def describe(self) -> EngineInfo:
+        """Return the engine's fixed properties. This works before `start`."""
+        ...
+
+    def start(self, sink: EventSink) -> None:
+        """Start the engine. It passes each step's events to `sink` as one batch, never from inside another method.
+
+        An engine that can no longer compute must end its jobs and crash a supervised task or thread, which stops the
+        worker.
+        """
+        ...
+
+    async def warm_up(self) -> None:
+        """Compile and measure, once, between `start` and the first `reserve`. Emit no events and cache nothing."""
+        ...
+
+    def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
+        """Receive the measured restore costs about once a second. An engine may use them to choose what to evict."""
+        ...
+
+    async def aclose(self) -> None:
+        """Stop computing, after delivering a cancelled `JobEnded` for every remaining job.
+
+        No load is running at this point. `release` and the checkpoint methods must stay callable afterwards.
+        """
+        ...
+
+    # Requests: called by the endpoint's interpreter.
+
+    def reserve(
+        self,
+        assignment: AssignmentId,
+        request: GenerationRequest,
+        *,
+        min_cached_tokens: int = 0,
+        chain: Sequence[ChunkEntry] = (),
+    ) -> Reservation:
+        """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request is never preempted.
+
+        Args:
+            assignment: Identifies the request in all later calls and events.
+            request: The request. Tokens from `output_start` on are the output of an earlier attempt, and must count
+                as output for sampling. Prefixes may be shared only between requests with the same `tenant_salt`.
+            min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
+            chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
+
+        Raises:
+            AdmissionError: If the request does not fit or the expected prefix is gone. Nothing changes in that case.
+        """
+        ...
+
+    def submit(self, assignment: AssignmentId) -> None:
+        """Queue a reserved request. Exactly one `JobEnded` follows; an invalid request fails there, not here."""
+        ...
+
+    def cancel(self, assignment: AssignmentId) -> None:
+        """Ask a job to stop. Its memory stays in use until `JobEnded`. Unknown and ended jobs are ignored."""
+        ...
+
+    def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
+        """Free a reservation, exactly once, when no job or load uses it. Computed tokens stay in the prefix cache.
+
+        Returns:
+            Ranges to checkpoint that no `RangeCompleted` has announced, normally the final partial chunk.
+        """
+        ...
+
+    # Observation: called at any time for offer replies, heartbeats and metrics.
+
+    def queue_ms(self) -> float:
+        """Predict how long a new request would wait before its prefill starts, counting requests being restored."""
+        ...
+
+    def stats(self) -> EngineStats:
+        """Return current KV cache usage and counters."""
+        ...
+
+    def prefill_costs(self) -> Sequence[PrefillCost]:
+        """Return the prefill time per token by ascending prompt length. Empty until measured."""
+        ...
+
+    def decode_costs(self) -> Sequence[DecodeCost]:
+        """Return the decode step time by ascending batch size. Empty until measured."""
+        ...
+
+    def residency_since(self, version: int | None) -> ResidencyUpdate:
+        """Return prefix cache changes after `version`, or a snapshot if it is None or too old."""
+        ...
+
+    def inflight_prefixes(self) -> Sequence[Resident]:
+        """Return the prefixes that admitted requests have yet to compute, with their expected arrival times."""
+        ...

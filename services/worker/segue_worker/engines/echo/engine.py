@@ -1,0 +1,207 @@
+"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass.
+
+A *lane* is a slot for one sequence in a worker's batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import insort
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import count
+
+import numpy as np
+
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.objects import ObjectView
+from segue.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
+from segue.paging.tables import GroupPages
+from segue.supervision import spawn
+from segue_worker.engines.base import (
+    EngineEvent,
+    EngineInfo,
+    GroupKV,
+    InvalidJobError,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    PrefillProgress,
+    TokensGenerated,
+)
+from segue_worker.engines.echo.model import LAYOUT, echo_logprobs, echo_model, echo_prompt_logprobs, echo_token
+from segue_worker.engines.paged.engine import PagedEngine
+from segue_worker.engines.paged.job import Job
+from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
+from segue_worker.settings import WorkerSettings
+
+
+@dataclass(slots=True)
+class _Lane:
+    """A running job. Prefill began at position `start`, and positions below `computed` are done."""
+
+    job: Job
+    admission_order: int
+    start: int
+    computed: int
+    generated: int = 0
+
+    @property
+    def pending(self) -> int:
+        """Tokens to compute before the next one can be generated."""
+        return len(self.job.request.tokens) + self.generated - self.computed
+
+
+class EchoEngine(PagedEngine):
+    """Repeats each prompt, taking the time given by the `echo_*` settings. Its step loop is an asyncio task.
+
+    Pages are reserved, shared and evicted as for a real model, but hold no data: captures return zeros.
+    """
+
+    def __init__(self, settings: WorkerSettings) -> None:
+        name = settings.served_model_name or "echo"
+        max_context = min(settings.max_context or settings.echo_context, settings.echo_context)
+        model = echo_model(name, max_context, settings.echo_vocab)
+        info = EngineInfo(model, name, LAYOUT, settings.page_size, settings.lanes, settings.max_num_batched_tokens)
+        super().__init__(info, {group.name: settings.echo_pages for group in LAYOUT.groups})
+        self._prefill_ms_per_token = settings.echo_prefill_ms
+        self._decode_step_ms = settings.echo_decode_ms
+        self._load_meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1e9))
+        self._lanes: dict[int, _Lane] = {}
+        self._waiting: deque[Job] = deque()
+        self._aborted: set[AssignmentId] = set()
+        self._admission_order = count()
+        self._wakeup = asyncio.Event()
+        self._closing = False
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def load_meter(self) -> CostMeter:
+        return self._load_meter
+
+    async def warm_up(self) -> None:
+        """Do nothing, because the costs are configured rather than measured."""
+
+    def prefill_costs(self) -> Sequence[PrefillCost]:
+        return (PrefillCost(self._info.model.max_context, self._prefill_ms_per_token),)
+
+    def decode_costs(self) -> Sequence[DecodeCost]:
+        return tuple(DecodeCost(lanes, self._decode_step_ms) for lanes in (1, self._info.lanes))
+
+    # --- PagedEngine hooks ---
+
+    def _start_loop(self) -> None:
+        self._task = spawn(self._run(), name="echo engine")
+
+    async def _stop_loop(self) -> None:
+        self._closing = True
+        self._wakeup.set()
+        if self._task is not None:
+            await asyncio.wait({self._task})
+
+    def _enqueue(self, job: Job) -> None:
+        if job.request.sampling.grammar:
+            raise InvalidJobError("the echo engine cannot follow a grammar; use a real model for structured output")
+        if self._closing:
+            raise RuntimeError("the worker is shutting down; retry on another worker")
+        insort(self._waiting, job, key=lambda job: job.queue_rank)
+        self._wakeup.set()
+
+    def _abort(self, assignment: AssignmentId) -> None:
+        self._aborted.add(assignment)
+        self._wakeup.set()
+
+    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+        lanes = self._lanes.values()
+        prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
+        prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
+        wait_ms = prefill_tokens * self._prefill_ms_per_token
+        if lanes:
+            running = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
+            waiting = [job.request.max_new_tokens for job in self._waiting]
+            wait_ms += steps_until_free_lane(running, waiting, self._info.lanes, len(upcoming)) * self._decode_step_ms
+        return wait_ms
+
+    async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        """Discard the data."""
+
+    def _read_pages(self, source: GroupPages) -> GroupKV:
+        group = LAYOUT.group(source.group)
+        zeros = np.zeros((source.end - source.start, group.kv_heads, group.head_dim), group.dtype).data
+        layers = dict.fromkeys(group.layers, zeros)
+        return GroupKV(layers, layers)
+
+    # --- Step loop ---
+
+    async def _run(self) -> None:
+        limits = BatchLimits(self._info.lanes, self._info.max_num_batched_tokens)
+        while True:
+            self._end_aborted_jobs()
+            if self._closing:
+                return
+            if not self._lanes and not self._waiting:
+                self._wakeup.clear()
+                await self._wakeup.wait()
+                continue
+            views = [LaneView(index, lane.pending, lane.admission_order) for index, lane in self._lanes.items()]
+            batch = schedule(views, [len(job.request.tokens) for job in self._waiting], limits)
+            self._emit([self._fill_lane(index) for index in batch.refills])
+            self._emit(await self._step(batch))
+
+    def _end_aborted_jobs(self) -> None:
+        jobs = [*(lane.job for lane in self._lanes.values()), *self._waiting]
+        ended = [job.assignment for job in jobs if self._closing or job.assignment in self._aborted]
+        self._aborted.clear()
+        self._lanes = {index: lane for index, lane in self._lanes.items() if lane.job.assignment not in ended}
+        self._waiting = deque(job for job in self._waiting if job.assignment not in ended)
+        self._emit([JobEnded(assignment, cancelled=True) for assignment in ended])
+
+    def _fill_lane(self, index: int) -> JobStarted:
+        job = self._waiting.popleft()
+        start = job.pages.begin().start
+        self._lanes[index] = _Lane(job, next(self._admission_order), start, computed=start)
+        return JobStarted(job.assignment, start)
+
+    async def _step(self, batch: Batch) -> list[EngineEvent]:
+        tokens_by_lane = dict.fromkeys(batch.decodes, 1)
+        # The batch was planned for whole prompts, before their cached prefixes were known.
+        tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prefills}
+        prefill_ms = decode_ms = 0.0
+        for index, tokens in tokens_by_lane.items():
+            lane = self._lanes[index]
+            lane.job.pages.prepare(lane.computed + tokens)
+            if lane.generated:
+                decode_ms = self._decode_step_ms
+            else:
+                prefill_ms += tokens * self._prefill_ms_per_token
+        await self._forward(prefill_ms + decode_ms)
+        return [event for index, tokens in tokens_by_lane.items() for event in self._advance(index, tokens)]
+
+    async def _forward(self, duration_ms: float) -> None:
+        """Stand in for the forward pass. Tests override this to run the engine step by step."""
+        await asyncio.sleep(duration_ms / 1e3)
+
+    def _advance(self, index: int, tokens: int) -> list[EngineEvent]:
+        """Record a lane's computed tokens, and generate the next token if its prompt is complete."""
+        lane = self._lanes[index]
+        assignment, request = lane.job.assignment, lane.job.request
+        lane.computed += tokens
+        lane.job.pages.computed(lane.computed)
+        if lane.pending:
+            return [PrefillProgress(assignment, lane.computed)]
+        events: list[EngineEvent] = []
+        if not lane.generated:
+            events.append(PrefillFinished(assignment, lane.computed - lane.start))
+        token = echo_token(request, lane.computed - request.output_start)
+        lane.generated += 1
+        vocab, width = self._info.model.vocab_size, request.sampling.logprobs
+        logprobs = (echo_logprobs(token, width - 1, vocab),) if width else ()
+        scored = request.scores_prompt and lane.generated == 1
+        prompt_logprobs = echo_prompt_logprobs(request, vocab) if scored else NO_PROMPT_LOGPROBS
+        events.append(TokensGenerated(assignment, (token,), logprobs, prompt_logprobs))
+        stopped = token in request.stop_token_ids
+        if stopped or lane.generated >= request.max_new_tokens:
+            del self._lanes[index]
+            events.append(JobEnded(assignment, FinishReason.STOP if stopped else FinishReason.LENGTH))
+        return events

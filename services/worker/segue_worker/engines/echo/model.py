@@ -1,0 +1,59 @@
+"""The echo engine's stand-in for a model: a KV cache layout, a fingerprint and a rule for output tokens."""
+
+from __future__ import annotations
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.fingerprint import Variant, fingerprint
+from segue.continuation.hashing import derive
+from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.catalog_facts import Model
+from segue.controller.protocol import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue_worker.engines.base import catalog_groups
+
+WINDOW = 512
+LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 64, "float32"), LayerSpec(1, WINDOW, 1, 64, "float32")])
+"""One full-attention layer and one sliding-window layer, so that both kinds of paging are exercised."""
+
+
+def echo_model(name: str, max_context: int, vocab_size: int) -> Model:
+    """Describe an echo model for the catalog. Its fingerprint depends only on the name and the vocabulary size."""
+    weights = derive("weights", "echo", name, vocab_size).hex()
+    variant = Variant("cpu", "float32", "none", "echo", "none", 1)
+    return Model(
+        fingerprint(weights, {"family": "echo"}, LAYOUT, variant),
+        catalog_groups(LAYOUT),
+        CHUNK_TOKENS,
+        weights,
+        variant.text,
+        max_context,
+        vocab_size=vocab_size,
+    )
+
+
+def echo_token(request: GenerationRequest, index: int) -> int:
+    """Return output token `index`, counted over all attempts of the request.
+
+    The output cycles through the prompt, skipping stop tokens. With a temperature above 0, the seed shifts the start.
+    Nothing else matters, so a stream that resumes on another worker continues identically.
+    """
+    stop_tokens = frozenset(request.stop_token_ids)
+    cycle = [token for token in request.tokens[: request.output_start] if token not in stop_tokens] or [0]
+    offset = request.sampling.seed if request.sampling.temperature > 0 else 0
+    return cycle[(index + offset) % len(cycle)]
+
+
+def echo_logprobs(token: int, alternatives: int, vocab_size: int) -> TokenLogprobs:
+    """Describe a distribution in which `token` is certain and the ids after it are ever less likely."""
+    ranks = range(min(alternatives, vocab_size))
+    top_ids = tuple((token + rank) % vocab_size for rank in ranks)
+    return TokenLogprobs(0.0, top_ids, tuple(float(-100 * rank) for rank in ranks))
+
+
+def echo_prompt_logprobs(request: GenerationRequest, vocab_size: int) -> PromptLogprobs:
+    """Apply `echo_logprobs` to every prompt token but the first."""
+    entries = [echo_logprobs(token, request.sampling.prompt_logprobs - 1, vocab_size) for token in request.tokens[1:]]
+    return PromptLogprobs(
+        tuple(entry.logprob for entry in entries),
+        tuple(token for entry in entries for token in entry.top_ids),
+        tuple(value for entry in entries for value in entry.top_logprobs),
+    )

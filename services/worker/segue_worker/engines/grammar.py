@@ -1,0 +1,112 @@
+"""Constrain sampling to a grammar with llguidance.
+
+llguidance limits the work to compile a grammar and to compute each token mask, but a hostile grammar can still take a
+second to reach those limits. Both therefore run on a thread pool, and an engine skips a job whose mask is late.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from concurrent.futures import Executor, Future
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer
+
+from segue.controller.protocol import GenerationRequest
+from segue.service.logs import get_logger
+from segue_worker.engines.base import InvalidJobError
+
+MAX_GRAMMAR_CHARS = 1 << 20
+MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
+
+Mask = npt.NDArray[np.bool_]
+
+log = get_logger(__name__)
+
+
+def load_grammar_tokenizer(folder: Path, eos: Sequence[int]) -> LLTokenizer | None:
+    """Index a model's tokens for llguidance, or return None if it has no usable tokenizer.json.
+
+    Call this at startup: with a large vocabulary it holds the GIL for seconds, which would stop heartbeats.
+    """
+    try:
+        tokenizer = json.loads((folder / "tokenizer.json").read_bytes()) | {"padding": None, "truncation": None}
+        return LLTokenizer(json.dumps(tokenizer), eos_token=list(eos) or None)
+    except (OSError, ValueError) as error:
+        log.warning("structured output is unavailable: tokenizer.json cannot be used", reason=str(error))
+        return None
+
+
+def validate_grammar(request: GenerationRequest, tokenizer: LLTokenizer | None) -> None:
+    """Raise `InvalidJobError` for the problems of a request's grammar that show without compiling it."""
+    if tokenizer is None:
+        raise InvalidJobError("a grammar needs the model's tokenizer.json, which this worker could not load")
+    if (size := len(request.sampling.grammar)) > MAX_GRAMMAR_CHARS:
+        raise InvalidJobError(f"the grammar has {size} characters; simplify it to at most {MAX_GRAMMAR_CHARS}")
+    if not request.stop_token_ids:
+        raise InvalidJobError("a grammar needs a stop token to end the output; set stop_token_ids")
+
+
+class Grammar:
+    """The state of one job's grammar. The earlier output of a resumed job is replayed into it.
+
+    Args:
+        request: A request with a grammar.
+        tokenizer: The model's tokens.
+        vocab: The number of logits, which may be more or fewer than the tokenizer has tokens.
+        executor: Runs the work.
+
+    Attributes:
+        mask: The tokens that may come next, as a bool `[vocab]` array, or an `InvalidJobError`.
+    """
+
+    _matcher: LLMatcher
+
+    def __init__(self, request: GenerationRequest, tokenizer: LLTokenizer, vocab: int, executor: Executor) -> None:
+        self._tokenizer = tokenizer
+        self._vocab = vocab
+        self._executor = executor
+        self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
+        self.mask: Future[Mask] = executor.submit(self._compile, request)
+
+    def advance(self, token: int) -> None:
+        """Consume a token that the current mask allows, and start computing the next mask."""
+        self.mask = self._executor.submit(self._mask_after, (token,))
+
+    def _compile(self, request: GenerationRequest) -> Mask:
+        limits = LLParserLimits(verbose_errors=False)
+        self._matcher = LLMatcher(self._tokenizer, request.sampling.grammar, log_level=0, limits=limits)
+        if self._matcher.is_error():  # llguidance's messages quote the grammar, which must not reach logs or traces.
+            raise InvalidJobError("the grammar is invalid or too complex to compile; correct or simplify it")
+        return self._mask_after(request.tokens[request.output_start :])
+
+    def _mask_after(self, tokens: Sequence[int]) -> Mask:
+        for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
+            self._matcher.consume_token(token)
+        bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
+        # Padded logits have no token, and `count` fills their places with zeros.
+        allowed = np.unpackbits(bits, count=max(self._vocab, self._tokenizer.vocab_size), bitorder="little").view(bool)
+        if np.count_nonzero(allowed) == 1:
+            self._correct_forced_token(allowed)
+        # The request decides which tokens end the output, not the tokenizer.
+        allowed[self._tokenizer.eos_tokens] = False
+        if self._matcher.is_accepting():
+            allowed[self._stop_ids] = True
+        allowed = allowed[: self._vocab]
+        if self._matcher.is_error() or not allowed.any():
+            raise InvalidJobError("the grammar allows no next token, or is too complex to evaluate; simplify it")
+        return allowed
+
+    def _correct_forced_token(self, allowed: Mask) -> None:
+        """Replace the only allowed token with the next byte of dictated text, if the grammar would reject that token.
+
+        llguidance tokenizes text that a grammar dictates. The tokenizer may read an added token such as `<b>` into it,
+        or normalize it, and the result then no longer matches the grammar.
+        """
+        token = int(allowed.argmax())
+        if not self._matcher.validate_tokens([token]) and (dictated := self._matcher.compute_ff_bytes()):
+            allowed[token] = False
+            allowed[self._tokenizer.tokenize_bytes(dictated[:1])] = True

@@ -1,0 +1,55 @@
+"""Size the KV cache for the device, and explain CUDA failures at startup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+from segue.service.errors import StartError
+from segue_worker.settings import WorkerSettings
+
+CPU_KV_BYTES = 1 << 30
+"""Holds 13,104 tokens of the default model in float32; its context length is 8,192."""
+
+_DRIVER_REMEDY = "check the NVIDIA driver and the PyTorch build, or use --device cpu"
+_MEMORY_REMEDY = "free GPU memory, run fewer workers or a smaller model, or use --device cpu"
+# Activations are not profiled. The rest is a margin for them and for the CUDA context.
+_KV_FRACTION = 0.8
+
+
+def choose_kv_cache_bytes(settings: WorkerSettings, device: torch.device) -> int:
+    """Choose the KV cache size in bytes. Call this once the weights are on the device.
+
+    Raises:
+        StartError: If the weights fill this worker's share of the GPU.
+    """
+    if settings.kv_cache_bytes is not None:
+        return int(settings.kv_cache_bytes)
+    if device.type != "cuda":
+        return CPU_KV_BYTES
+    free, total = torch.cuda.mem_get_info(device)
+    # The share is taken from total memory, so that it does not depend on which worker starts first.
+    share = total * settings.gpu_memory_utilization
+    weights = torch.cuda.memory_reserved(device)
+    if weights >= share:
+        raise StartError(
+            f"the weights take {weights / 2**30:.1f} GiB, but this worker's share of {device} is "
+            f"{share / 2**30:.1f} GiB (gpu_memory_utilization={settings.gpu_memory_utilization:.2f})",
+            remedy="raise that setting, run fewer workers or a smaller model, or use --device cpu",
+        )
+    return int(min(share - weights, free) * _KV_FRACTION)
+
+
+@contextmanager
+def explain_cuda_errors(device: torch.device) -> Iterator[None]:
+    """Turn a failure on a CUDA device into a one-line StartError. Errors on a CPU pass through unchanged."""
+    try:
+        yield
+    except (RuntimeError, torch.cuda.DeferredCudaCallError) as error:
+        if device.type != "cuda" or isinstance(error, StartError):
+            raise
+        detail = str(error).strip().partition("\n")[0]
+        remedy = _MEMORY_REMEDY if "out of memory" in detail else _DRIVER_REMEDY
+        raise StartError(f"cannot run the model on {device} ({detail})", remedy=remedy) from error

@@ -1,0 +1,145 @@
+"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors.
+
+A *lane* is a slot for one sequence in a worker's batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Sequence
+
+from llguidance import LLTokenizer
+
+from segue.chunks.cost import CostMeter
+from segue.continuation.objects import ObjectView
+from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
+from segue.paging.tables import GroupPages
+from segue_worker.engines.base import EngineEvent, EngineInfo, GroupKV, JobEnded, RangeCompleted
+from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
+from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.device import explain_cuda_errors
+from segue_worker.engines.native.model.load import LoadedModel
+from segue_worker.engines.native.runtime.loop import DeviceLoop
+from segue_worker.engines.native.upload import Uploader
+from segue_worker.engines.paged.engine import PagedEngine
+from segue_worker.engines.paged.job import Job
+from segue_worker.engines.paged.scheduler import BatchLimits
+
+_WARMUP_TIMEOUT_S = 300.0
+
+
+class NativeEngine(PagedEngine):
+    """Runs a loaded model on one device.
+
+    Args:
+        info: The engine's fixed properties.
+        model: The weights, already on the device.
+        kv: The KV cache tensors, on the same device.
+        threads: PyTorch compute threads on a CPU; 0 keeps the default.
+        max_jobs: Maximum running and queued jobs.
+        tokenizer: The model's tokens. Without them, requests with a grammar are invalid.
+    """
+
+    def __init__(
+        self,
+        info: EngineInfo,
+        model: LoadedModel,
+        kv: KVCache,
+        *,
+        threads: int,
+        max_jobs: int,
+        tokenizer: LLTokenizer | None = None,
+    ) -> None:
+        super().__init__(info, kv.pages)
+        self.kv = kv
+        self._uploader = Uploader(kv)
+        self.loop = DeviceLoop(
+            model,
+            kv,
+            BatchLimits(info.lanes, info.max_num_batched_tokens),
+            self._emit,
+            max_context=info.model.max_context,
+            threads=threads,
+            max_jobs=max_jobs,
+            tokenizer=tokenizer,
+        )
+
+    @property
+    def load_meter(self) -> CostMeter:
+        return self._uploader.meter
+
+    def prefill_costs(self) -> Sequence[PrefillCost]:
+        return self.loop.costs().prefill_table()
+
+    def decode_costs(self) -> Sequence[DecodeCost]:
+        return self.loop.costs().decode_table()
+
+    # --- PagedEngine hooks ---
+
+    def _start_loop(self) -> None:
+        self.loop.start()
+
+    async def _stop_loop(self) -> None:
+        await asyncio.to_thread(self._uploader.close)
+        await asyncio.to_thread(self.loop.close)
+
+    def _enqueue(self, job: Job) -> None:
+        self.loop.submit(job)
+
+    def _abort(self, assignment: AssignmentId) -> None:
+        self.loop.cancel(assignment)
+
+    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+        return self.loop.queue_ms(upcoming)
+
+    async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        await self._uploader.upload(targets, objects)
+
+    def _read_pages(self, source: GroupPages) -> GroupKV:
+        return self.kv.export(source)
+
+    # --- Warm-up ---
+
+    async def warm_up(self) -> None:
+        """Run dummy requests to compile kernels and measure prefill, decode and host-to-device copies.
+
+        Raises:
+            RuntimeError: If the device cannot run the model. On CUDA this is a StartError with a remedy.
+        """
+        with explain_cuda_errors(self.kv.device):
+            async with asyncio.timeout(_WARMUP_TIMEOUT_S):
+                await self._uploader.probe()
+                capacity_tokens = min(self.kv.pages.values()) * self._info.page_size
+                await measure_steps(
+                    self._run_dummy_batch, self._info.lanes, capacity_tokens, self._info.model.max_context
+                )
+        self.loop.finish_warm_up()
+
+    async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
+        ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
+
+        def collect(events: Sequence[EngineEvent]) -> None:
+            for event in events:
+                if isinstance(event, RangeCompleted):
+                    self.settle_checkpoint(event.range, durable=False)
+                elif isinstance(event, JobEnded):
+                    self._discard(event.assignment)
+                    ended.put_nowait(event)
+
+        # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
+        worker_sink, self._sink = self._sink, collect
+        assignments = [AssignmentId(f"warm-up {index}", 1) for index in range(size)]
+        prompt = (0,) * prompt_tokens
+        for assignment in assignments:
+            salt = secrets.token_hex(32)  # Separate tenants cannot share a prefix.
+            self.reserve(
+                assignment,
+                GenerationRequest("warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt),
+            )
+        for assignment in assignments:
+            self.submit(assignment)
+        for _ in assignments:
+            if error := (await ended.get()).error:
+                raise RuntimeError(f"warm-up failed: {error}")
+        self._sink = worker_sink

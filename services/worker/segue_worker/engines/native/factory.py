@@ -1,0 +1,117 @@
+"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache.
+
+The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for one sequence in its batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.controller.catalog_facts import Model
+from segue.models.errors import ModelError
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.grammar import load_grammar_tokenizer
+from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
+from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
+from segue_worker.engines.native.engine import NativeEngine
+from segue_worker.engines.native.malloc import limit_arenas
+from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
+from segue_worker.models.content import template_hash
+from segue_worker.models.source import progress_logger, resolve
+from segue_worker.settings import WorkerSettings
+
+log = get_logger(__name__)
+
+
+async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
+    """Download or convert the configured model if necessary, load it, and build an engine that is not yet started.
+
+    Raises:
+        StartError: If the model cannot be loaded or its KV cache does not fit.
+    """
+    # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more of those than cores, OpenMP
+    # sleeps between operators instead of spinning, which slows decode by about a tenth. The loader must exit.
+    loader = ThreadPoolExecutor(1, thread_name_prefix="load")
+    try:
+        folder, model = await asyncio.wrap_future(loader.submit(_load_model, settings))
+        kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))
+    except ModelError as error:
+        raise StartError(error.problem, remedy=error.remedy) from error
+    finally:
+        loader.shutdown(wait=False)
+    return build_native_engine(settings, folder, model, kv)
+
+
+def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedModel, kv: KVCache) -> NativeEngine:
+    """Build an engine around a model that is already loaded from `folder`, and its KV cache."""
+    limit_arenas()
+    with explain_cuda_errors(model.device):
+        context = _max_context(settings, model, kv)
+        name = settings.model_name
+        log.info("model loaded", model=name, device=str(model.device), context=context, kv_cache_bytes=kv.bytes)
+        info = EngineInfo(
+            _catalog_model(model, folder, context),
+            name,
+            kv.layout,
+            settings.page_size,
+            settings.lanes,
+            settings.max_num_batched_tokens,
+        )
+        max_jobs = settings.max_requests + settings.lanes
+        tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos)
+        return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, tokenizer=tokenizer)
+
+
+def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
+    device = resolve_device(settings.device)
+    folder = resolve(settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family)
+    with explain_cuda_errors(device):
+        return folder, load(folder, settings.device, settings.dtype, settings.quantization)
+
+
+def allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:
+    """Size the model's KV cache and allocate it on its device. Raises `StartError` if it does not fit."""
+    with explain_cuda_errors(model.device):
+        return KVCache(model.identity.layout, _count_pages(settings, model), settings.page_size, model.device)
+
+
+def _count_pages(settings: WorkerSettings, model: LoadedModel) -> dict[str, int]:
+    try:
+        return split_budget(
+            model.identity.layout,
+            choose_kv_cache_bytes(settings, model.device),
+            settings.page_size,
+            sequence_tokens=settings.typical_sequence_tokens,
+            # Beyond its window, a sequence holds an unfinished chunk, a chunk being captured and one step's tokens.
+            window_slack=2 * CHUNK_TOKENS + settings.max_num_batched_tokens,
+        )
+    except ValueError as error:
+        raise StartError(str(error), remedy="raise the setting kv_cache_bytes") from error
+
+
+def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> int:
+    """Limit the context to what the KV cache can hold, so that routers reject longer requests at once."""
+    full_attention_pages = [kv.pages[group.name] for group in kv.layout.groups if group.window is None]
+    capacity_tokens = min(full_attention_pages or kv.pages.values()) * kv.page_size
+    model_limit = model.descriptor.max_context
+    return min(settings.max_context or model_limit, model_limit, capacity_tokens)
+
+
+def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
+    identity = model.identity
+    return Model(
+        identity.fingerprint,
+        catalog_groups(identity.layout),
+        CHUNK_TOKENS,
+        identity.weights,
+        identity.variant.text,
+        max_context,
+        template_hash(folder),
+        model.descriptor.vocab,
+    )

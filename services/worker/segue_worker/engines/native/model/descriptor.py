@@ -1,0 +1,222 @@
+"""Extract a stable description of a model's architecture from its transformers config.
+
+The description is part of the fingerprint under which KV cache is stored. Hashing the config itself would invalidate
+that cache whenever a transformers release adds a field. Any feature that affects the model's results must therefore be
+either a field of `Descriptor` or refused in `families`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from segue.continuation.canonical import JsonValue
+from segue.continuation.layout import LayerSpec, Layout
+from segue.models.errors import UnsupportedArchitectureError
+from segue_worker.engines.native.model.families import FAMILIES, Family, check_attention, check_rope, require_family
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+RopeValue = str | int | float | bool | tuple[float, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Descriptor:
+    """A model's architecture. Most fields mirror the transformers config.
+
+    Attributes:
+        windows: Each layer's sliding window in tokens, or None for full attention. A query at position p attends to the
+            keys in (p - window, p].
+        rope: Each layer's index into `rope_kinds`.
+        rope_kinds: The distinct RoPE configurations, each as sorted (name, value) pairs.
+        tied_head: Whether the output head shares the embedding matrix.
+        extras: The values of the family's `extra_fields`.
+        max_context: The longest sequence that can be served exactly.
+        bos: The beginning-of-sequence token id.
+        eos: The end-of-sequence token ids.
+    """
+
+    family: str
+    layers: int
+    hidden: int
+    intermediate: int
+    heads: int
+    kv_heads: int
+    head_dim: int
+    vocab: int
+    windows: tuple[int | None, ...]
+    rope: tuple[int, ...]
+    rope_kinds: tuple[tuple[tuple[str, RopeValue], ...], ...]
+    attention_scale: float
+    attention_bias: bool
+    mlp_bias: bool
+    qk_norm: bool
+    tied_head: bool
+    norm_eps: float
+    activation: str
+    final_softcap: float | None
+    extras: Mapping[str, JsonValue]
+    max_context: int
+    bos: int | None
+    eos: tuple[int, ...]
+
+    def arch(self) -> dict[str, JsonValue]:
+        """Return the fields that enter the fingerprint. Changing this mapping invalidates all stored KV cache.
+
+        `max_context`, `bos` and `eos` are left out because they do not affect keys and values.
+        """
+        return {
+            "family": self.family,
+            "layers": self.layers,
+            "hidden": self.hidden,
+            "intermediate": self.intermediate,
+            "heads": self.heads,
+            "kv_heads": self.kv_heads,
+            "head_dim": self.head_dim,
+            "vocab": self.vocab,
+            "windows": list(self.windows),
+            "rope": list(self.rope),
+            "rope_kinds": [dict(kind) for kind in self.rope_kinds],
+            "attention_scale": self.attention_scale,
+            "attention_bias": self.attention_bias,
+            "mlp_bias": self.mlp_bias,
+            "qk_norm": self.qk_norm,
+            "tied_head": self.tied_head,
+            "norm_eps": self.norm_eps,
+            "activation": self.activation,
+            "final_softcap": self.final_softcap,
+            **self.extras,
+        }
+
+    def layout(self, dtype: str) -> Layout:
+        """Return the KV cache's layer groups for a dtype name such as "bfloat16".
+
+        A chunk can be stored only after its parent, and sliding-window pages may be recycled before their checkpoint.
+        If all layers had a window, one late checkpoint would keep the rest of a conversation from being stored. The
+        first layer then keeps its whole history, although it still attends only to its window.
+        """
+        kept = self.windows
+        if None not in kept and not FAMILIES[self.family].legacy_fingerprint:
+            kept = (None, *kept[1:])
+        return Layout.from_layers(
+            LayerSpec(index, window, self.kv_heads, self.head_dim, dtype) for index, window in enumerate(kept)
+        )
+
+
+def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) -> Descriptor:
+    """Describe a model, or the text part of a multimodal one. `eos` overrides the config's end-of-sequence ids.
+
+    Raises:
+        UnsupportedArchitectureError: If the model's family or one of its features is not supported.
+    """
+    family = require_family(config.model_type)
+    text_config = config.get_text_config()
+    check_attention(text_config, family)
+    max_context = _max_context(text_config, family)
+    layers = int(text_config.num_hidden_layers)
+    heads = int(text_config.num_attention_heads)
+    head_dim = int(getattr(text_config, "head_dim", None) or text_config.hidden_size // heads)
+    kinds, rope = _rope_by_layer(text_config, family, layers)
+    scale_base = text_config.query_pre_attn_scalar if family.name == "gemma3" else head_dim
+    return Descriptor(
+        family=family.name,
+        layers=layers,
+        hidden=int(text_config.hidden_size),
+        intermediate=int(text_config.intermediate_size),
+        heads=heads,
+        kv_heads=int(text_config.num_key_value_heads),
+        head_dim=head_dim,
+        vocab=int(text_config.vocab_size),
+        windows=_windows(text_config, family, layers, max_context),
+        rope=rope,
+        rope_kinds=kinds,
+        attention_scale=float(scale_base) ** -0.5,
+        attention_bias=bool(getattr(text_config, "attention_bias", False)),
+        mlp_bias=bool(getattr(text_config, "mlp_bias", False)),
+        qk_norm=family.qk_norm,
+        tied_head=bool(text_config.tie_word_embeddings),
+        norm_eps=float(text_config.rms_norm_eps),
+        activation=str(text_config.hidden_activation if family.name == "gemma3" else text_config.hidden_act),
+        final_softcap=_optional_float(getattr(text_config, "final_logit_softcapping", None)),
+        extras={field: getattr(text_config, field) for field in family.extra_fields},
+        max_context=max_context,
+        bos=_first_id(text_config.bos_token_id),
+        eos=eos if eos else token_ids(text_config.eos_token_id),
+    )
+
+
+def token_ids(value: int | list[int] | None) -> tuple[int, ...]:
+    """Normalize a config field that may hold no token id, one, or a list."""
+    if value is None:
+        return ()
+    return (int(value),) if isinstance(value, int) else tuple(int(item) for item in value)
+
+
+def _first_id(value: int | list[int] | None) -> int | None:
+    ids = token_ids(value)
+    return ids[0] if ids else None
+
+
+def _max_context(text_config: PreTrainedConfig, family: Family) -> int:
+    """Return the longest sequence for which a token's keys do not depend on the sequence's length.
+
+    Beyond its original context, LongRoPE switches frequencies for all positions, which invalidates any cached prefix.
+    """
+    ropes = _rope_by_type(text_config, family).values()
+    limits = [rope["original_max_position_embeddings"] for rope in ropes if rope["rope_type"] == "longrope"]
+    return int(min([text_config.max_position_embeddings, *limits]))
+
+
+def _windows(text_config: PreTrainedConfig, family: Family, layers: int, max_context: int) -> tuple[int | None, ...]:
+    window = getattr(text_config, "sliding_window", None)
+    if window is None or family.windowed_layers == "none":
+        return (None,) * layers
+    if family.windowed_layers == "all":
+        # Some Phi configs turn the window off by making it larger than the context.
+        windows: tuple[int | None, ...] = (int(window) if window < max_context else None,) * layers
+    else:
+        types = text_config.layer_types[:layers]
+        windows = tuple(int(window) if kind == "sliding_attention" else None for kind in types)
+    if window < 1 and window in windows:
+        raise UnsupportedArchitectureError(f"sliding_window={window} is not supported", "Use null for full attention")
+    return windows
+
+
+def _rope_by_type(text_config: PreTrainedConfig, family: Family) -> dict[str, dict[str, Any]]:
+    """Return the checked RoPE parameters by layer type, or under "*" if all layers share them."""
+    parameters = text_config.rope_parameters
+    nested = all(isinstance(value, dict) for value in parameters.values())
+    by_type = {name: dict(rope) for name, rope in (parameters if nested else {"*": parameters}).items()}
+    # These types derive a missing factor from `max_position_embeddings`, which is not in the fingerprint.
+    implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
+    for rope in by_type.values():
+        check_rope(text_config, rope, family)
+        if rope["rope_type"] in implicit_factor and rope.get("factor") is None:
+            rope["factor"] = text_config.max_position_embeddings / rope["original_max_position_embeddings"]
+    return by_type
+
+
+def _rope_by_layer(
+    text_config: PreTrainedConfig, family: Family, layers: int
+) -> tuple[tuple[tuple[tuple[str, RopeValue], ...], ...], tuple[int, ...]]:
+    """Return the values of `Descriptor.rope_kinds` and `Descriptor.rope`."""
+    by_type = _rope_by_type(text_config, family)
+    types = ["*"] * layers if "*" in by_type else list(text_config.layer_types[:layers])
+    names = list(dict.fromkeys(types))
+    kinds = tuple(
+        tuple(sorted((key, _canonical_value(value)) for key, value in by_type[name].items() if value is not None))
+        for name in names
+    )
+    return kinds, tuple(names.index(kind) for kind in types)
+
+
+def _canonical_value(value: RopeValue | list[float]) -> RopeValue:
+    if isinstance(value, bool | str):
+        return value
+    return tuple(float(item) for item in value) if isinstance(value, list | tuple) else float(value)
+
+
+def _optional_float(value: float | None) -> float | None:
+    return None if value is None else float(value)

@@ -1,0 +1,130 @@
+"""The model families that the native engine serves, and the features that it refuses.
+
+transformers supplies each family's layers, but attention is Segue's own. A feature that lives in the attention function
+or its mask would be ignored silently, so a family is listed only after comparison with transformers (docs/models.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+from segue.models.errors import UnsupportedArchitectureError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """How a family's implementation in transformers reads its config.
+
+    Attributes:
+        name: The family's name in fingerprints.
+        windowed_layers: The layers that `sliding_window` applies to: none, all, or those marked in `layer_types`.
+        qk_norm: Whether queries and keys are normalized.
+        rope_types: The accepted kinds of RoPE scaling. "dynamic" is never one, because it depends on the batch.
+        partial_rotary: Whether RoPE can be limited to a part of each head.
+        extra_fields: Config fields that change the results and have no attribute in `Descriptor`.
+        legacy_fingerprint: Whether the family's fingerprints were frozen before two rules in `descriptor` existed, and
+            so are exempt from them: keeping one layer's whole history, and recording an implicit YaRN factor.
+    """
+
+    name: str
+    windowed_layers: Literal["none", "all", "layer_types"]
+    qk_norm: bool = False
+    rope_types: tuple[str, ...] = ("default", "linear", "llama3", "proportional", "yarn")
+    partial_rotary: bool = False
+    extra_fields: tuple[str, ...] = ()
+    legacy_fingerprint: bool = False
+
+
+_GEMMA3 = Family("gemma3", "layer_types", qk_norm=True, legacy_fingerprint=True)
+_EXPERT_FIELDS = (
+    "num_experts",
+    "num_experts_per_tok",
+    "norm_topk_prob",
+    "moe_intermediate_size",
+    "decoder_sparse_step",
+    "mlp_only_layers",
+)
+
+FAMILIES: Mapping[str, Family] = {
+    "gemma3": _GEMMA3,
+    "gemma3_text": _GEMMA3,
+    "llama": Family("llama", "none", legacy_fingerprint=True),
+    "mistral": Family("mistral", "all"),
+    # transformers gives this type to a Mistral config that has `layer_types`.
+    "ministral": Family("mistral", "layer_types"),
+    "olmo2": Family("olmo2", "none", qk_norm=True),
+    "phi3": Family("phi3", "all", rope_types=("default", "longrope"), partial_rotary=True),
+    "qwen2": Family("qwen2", "layer_types"),
+    "qwen3": Family("qwen3", "layer_types", qk_norm=True, legacy_fingerprint=True),
+    "qwen3_moe": Family("qwen3_moe", "all", qk_norm=True, extra_fields=_EXPERT_FIELDS),
+    "smollm3": Family("smollm3", "layer_types", extra_fields=("no_rope_layers",)),
+}
+"""The supported families, by transformers `model_type`."""
+
+_UNSUPPORTED_FIELDS = (
+    "attn_logit_softcapping",
+    "use_bidirectional_attention",
+    "attention_chunk_size",
+    "dual_chunk_attention_config",
+)
+
+
+def require_family(model_type: str) -> Family:
+    """Return the family of a transformers `model_type`, or raise `UnsupportedArchitectureError`."""
+    if model_type not in FAMILIES:
+        raise UnsupportedArchitectureError(
+            f"architecture {model_type!r} is not supported",
+            f"Supported families: {', '.join(sorted({family.name for family in FAMILIES.values()}))}",
+        )
+    return FAMILIES[model_type]
+
+
+def check_attention(config: PreTrainedConfig, family: Family) -> None:
+    """Raise `UnsupportedArchitectureError`, naming the field, if a text config needs an unimplemented feature."""
+    if config.is_heterogeneous:
+        raise _unsupported(family, "per_layer_config")
+    for field in _UNSUPPORTED_FIELDS:
+        if value := getattr(config, field, None):
+            raise _unsupported(family, f"{field}={value!r}")
+    if not getattr(config, "is_causal", True):
+        raise _unsupported(family, "is_causal=False")
+    if family is not _GEMMA3 and (cap := getattr(config, "final_logit_softcapping", None)) is not None:
+        raise _unsupported(family, f"final_logit_softcapping={cap!r}")
+    _check_layer_types(config, family)
+
+
+def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: Family) -> None:
+    """Raise `UnsupportedArchitectureError` unless the family can be served with these RoPE parameters."""
+    rope_type = parameters["rope_type"]
+    if rope_type not in family.rope_types:
+        raise _unsupported(family, f"rope_type={rope_type!r}", f"Supported types: {', '.join(family.rope_types)}")
+    fraction = parameters.get("partial_rotary_factor")
+    if fraction not in (None, 1) and not family.partial_rotary and rope_type != "proportional":
+        raise _unsupported(family, f"partial_rotary_factor={fraction!r}")
+    # The fingerprint holds the RoPE parameter, but transformers prefers the top-level field when it builds the model.
+    key = "original_max_position_embeddings"
+    if key in parameters and (top_level := getattr(config, key, parameters[key])) != parameters[key]:
+        raise _unsupported(
+            family, f"{key}={top_level} but {parameters[key]} in its RoPE parameters", "Set both to the same value"
+        )
+
+
+def _check_layer_types(config: PreTrainedConfig, family: Family) -> None:
+    window = getattr(config, "sliding_window", None)
+    allowed = {"full_attention"}
+    if window is not None and family.windowed_layers != "none":
+        allowed = {"sliding_attention"} if family.windowed_layers == "all" else {*allowed, "sliding_attention"}
+    for layer_type in getattr(config, "layer_types", None) or ():
+        if layer_type not in allowed:
+            raise _unsupported(family, f"{layer_type!r} in layer_types and sliding_window={window!r}")
+
+
+def _unsupported(
+    family: Family, feature: str, remedy: str = "Use a checkpoint without it"
+) -> UnsupportedArchitectureError:
+    return UnsupportedArchitectureError(f"{family.name} with {feature} is not supported", remedy)

@@ -1,0 +1,197 @@
+"""Load a model folder onto a device, using transformers' modules with Segue's paged attention."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from huggingface_hub.errors import StrictDataclassError
+from torch import Tensor, nn
+
+from segue.continuation.fingerprint import Variant
+from segue.models.errors import (
+    ModelFilesError,
+    UnsupportedArchitectureError,
+    UnsupportedDeviceError,
+)
+from segue_worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
+from segue_worker.engines.native.model.descriptor import Descriptor, describe, token_ids
+from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.native.model.identity import ModelIdentity, identify
+from segue_worker.engines.native.model.linear import check_quantization, pack_linear_layers
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+# Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
+_REVISION = 1
+# The fingerprint's name for the output layer's matrix product, by device. Changing one would invalidate stored caches.
+_HEAD_PRODUCTS = {"cpu": "wxt", "cuda": "linear"}
+_VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
+DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedModel:
+    """A model on its device. `body` is the decoder stack, and `head` is the output layer."""
+
+    identity: ModelIdentity
+    device: torch.device
+    dtype: torch.dtype
+    body: nn.Module
+    head: nn.Module
+
+    @property
+    def descriptor(self) -> Descriptor:
+        return self.identity.descriptor
+
+    def hidden(self, state: StepState) -> Tensor:
+        """Run the decoder, which writes the step's KV cache, and return the final `[tokens, hidden]` states."""
+        step = state.step
+        output = self.body(
+            input_ids=step.tokens, position_ids=step.positions, use_cache=False, segue_step=state, return_dict=True
+        )
+        return cast(Tensor, output.last_hidden_state)[0]
+
+    def logits(self, hidden: Tensor) -> Tensor:
+        """Turn `[rows, hidden]` states into float32 `[rows, vocab]` logits."""
+        logits: Tensor = self.head(hidden)
+        cap = self.descriptor.final_softcap
+        if cap is not None:
+            logits = torch.tanh(logits / cap) * cap
+        return logits.float()
+
+
+def resolve_device(device: str) -> torch.device:
+    """Resolve "auto", "cpu", "cuda" or "cuda:N". Raises `UnsupportedDeviceError` if there is no such device."""
+    if device == "auto":
+        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    try:
+        resolved = torch.device(device)
+    except RuntimeError as error:
+        raise UnsupportedDeviceError(f"device {device!r} is unknown", "Use auto, cpu, cuda or cuda:N") from error
+    if resolved.type not in _HEAD_PRODUCTS:
+        raise UnsupportedDeviceError(f"device type {resolved.type!r} is not supported", "Use auto, cpu, cuda or cuda:N")
+    if resolved.type == "cuda" and (resolved.index or 0) >= torch.cuda.device_count():
+        raise UnsupportedDeviceError(
+            f"device {device!r} does not exist: {torch.cuda.device_count()} CUDA devices are visible",
+            "Use --device cpu",
+        )
+    return resolved
+
+
+def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) -> str:
+    """Choose the compute dtype.
+
+    "auto" means float32 on a CPU, whatever the checkpoint holds. On CUDA it means 16 bits, also for float32
+    checkpoints such as converted GGUF files.
+
+    Raises:
+        UnsupportedDeviceError: If the dtype is unknown or not supported on the device.
+    """
+    if dtype == "auto":
+        if device.type == "cpu":
+            return "float32"
+        if stored == torch.float16:
+            return "float16"
+        # GPUs before Ampere lack bfloat16, and models that were not trained in float16 can overflow it.
+        return "bfloat16" if torch.cuda.get_device_capability(device) >= (8, 0) else "float32"
+    if dtype not in DTYPES:
+        raise UnsupportedDeviceError(f"dtype {dtype!r} is unknown", f"Use auto, {', '.join(DTYPES)}")
+    if device.type == "cpu" and dtype != "float32":
+        raise UnsupportedDeviceError(
+            f"dtype {dtype!r} on a CPU is not supported (its matrix products are a hundred times slower)",
+            "Use float32 or auto",
+        )
+    return dtype
+
+
+def inspect(
+    folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none"
+) -> tuple[Descriptor, Variant]:
+    """Return a model's architecture and the numeric variant that it would run as, without reading its weights."""
+    from transformers import AutoConfig, GenerationConfig
+
+    try:
+        content = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+        require_family(str(content.get("model_type")))
+        config = AutoConfig.from_pretrained(str(folder), local_files_only=True)
+    except (
+        OSError,
+        ValueError,
+        AttributeError,
+        LookupError,
+        TypeError,
+        ArithmeticError,
+        StrictDataclassError,
+    ) as error:
+        raise ModelFilesError(
+            f"{folder}/config.json cannot be read ({error})", "Point --model at a complete Hugging Face model folder"
+        ) from error
+    eos: tuple[int, ...] = ()
+    if (folder / "generation_config.json").is_file():
+        eos = token_ids(GenerationConfig.from_pretrained(str(folder), local_files_only=True).eos_token_id)
+    descriptor = describe(config, eos=eos)
+    if getattr(config, "quantization_config", None) is not None:
+        raise UnsupportedArchitectureError(
+            f"{folder} holds quantized weights",
+            "Use an unquantized checkpoint, or a .gguf file (it is dequantized once)",
+        )
+    target = resolve_device(device)
+    resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
+    check_quantization(quantization, target)
+    return descriptor, Variant(target.type, resolved, quantization, RECIPE, _HEAD_PRODUCTS[target.type], _REVISION)
+
+
+def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
+    """Load a folder that holds config.json and safetensors weights.
+
+    Raises:
+        ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
+    """
+    from transformers import AutoModelForCausalLM
+    from transformers.utils.logging import disable_progress_bar
+
+    # A progress bar would appear in the logs as one endless line.
+    disable_progress_bar()
+    descriptor, variant = inspect(folder, device, dtype, quantization)
+    identity = identify(folder, descriptor, variant)
+    register()
+    target = resolve_device(device)
+    try:
+        loaded: Any = AutoModelForCausalLM.from_pretrained(
+            str(folder),
+            dtype=DTYPES[variant.dtype],
+            attn_implementation=ATTENTION,
+            local_files_only=True,
+            output_loading_info=True,
+        )
+    except (OSError, ValueError, KeyError, RuntimeError) as error:
+        raise ModelFilesError(f"{folder} cannot be loaded ({error})", "Fetch or convert it again") from error
+    model, report = loaded
+    # transformers fills missing tensors at random, so workers with one fingerprint would compute different KV cache.
+    if missing := sorted(key for key in report["missing_keys"] if not key.startswith(_VISION_MODULES)):
+        raise ModelFilesError(
+            f"{folder} lacks {len(missing)} tensors that its config.json needs, such as {missing[0]}",
+            "Fetch or convert it again",
+        )
+    nn.Module.to(model, target)
+    model.requires_grad_(requires_grad=False)
+    model.train(mode=False)
+    pack_linear_layers(model, target, quantization)
+    return LoadedModel(
+        identity=identity,
+        device=target,
+        dtype=DTYPES[variant.dtype],
+        body=_text_body(model),
+        head=model.lm_head,
+    )
+
+
+def _text_body(model: PreTrainedModel) -> nn.Module:
+    """Return the decoder stack, without the vision part of a multimodal model."""
+    inner: nn.Module = model.model
+    return getattr(inner, "language_model", inner)

@@ -1,0 +1,97 @@
+"""The state of a running job. A lane is a slot in the batch, which a job keeps from its first step to its last."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason
+from segue_worker.engines.base import EngineEvent, JobEnded, TokensGenerated
+from segue_worker.engines.grammar import Grammar
+from segue_worker.engines.native.attention.step import Span
+from segue_worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
+from segue_worker.engines.native.runtime.sampling import Sampler
+from segue_worker.engines.paged.job import Job
+from segue_worker.engines.paged.scheduler import LaneView
+
+
+class Lane:
+    """A job in batch slot `index`.
+
+    Attributes:
+        tokens: The prompt and the output so far.
+        start: The position at which prefill started.
+        computed: Number of tokens whose keys and values are in the KV cache.
+        generated: Number of tokens sampled by this job.
+        tokens_ahead: Prompt tokens of earlier jobs that shared this job's prefill steps.
+        tables_uploaded: Whether the job's page tables have replaced those of the lane's previous job on the device.
+        grammar: The state of the request's grammar, if it has one.
+        scorer: Collects the prompt's logprobs until the first token, if they were requested.
+    """
+
+    def __init__(
+        self, index: int, job: Job, sampler: Sampler, grammar: Grammar | None, admission_order: int, start: int
+    ) -> None:
+        self.index = index
+        self.job = job
+        self._sampler = sampler
+        self._admission_order = admission_order
+        self.tokens = list(job.request.tokens)
+        self.start = start
+        self.computed = start
+        self.generated = 0
+        self.tokens_ahead = 0
+        self.tables_uploaded = False
+        self.grammar = grammar
+        request = job.request
+        alternatives = request.sampling.prompt_logprobs - 1
+        self.scorer = PromptScorer(request.tokens, alternatives) if request.scores_prompt else None
+
+    @property
+    def ready(self) -> bool:
+        """Whether the job can join a step without making it wait for the grammar."""
+        return self.grammar is None or self.grammar.mask.done()
+
+    @property
+    def pending(self) -> int:
+        """Tokens to compute before the next one can be sampled. This is 1 during decode."""
+        return len(self.tokens) - self.computed
+
+    def view(self) -> LaneView:
+        return LaneView(self.index, self.pending, self._admission_order)
+
+    def next_span(self, count: int) -> Span:
+        """Return the next `count` tokens to compute."""
+        end = self.computed + count
+        return Span(self.index, self.computed, self.tokens[self.computed : end], needs_logits=end == len(self.tokens))
+
+    def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:
+        """Append the next token, given its `[vocab]` logits and their argmax, and end the job if it is the last."""
+        sampler, assignment, request = self._sampler, self.job.assignment, self.job.request
+        allowed = self._allowed_tokens(len(logits))
+        takes_argmax = sampler.takes_argmax and (allowed is None or allowed[argmax])
+        token = argmax if takes_argmax else sampler.sample(logits, len(self.tokens), allowed)
+        sampler.advance(token)
+        self.tokens.append(token)
+        self.generated += 1
+        logprobs = (token_logprobs(logits, token, request.sampling.logprobs - 1),) if request.sampling.logprobs else ()
+        prompt_logprobs = self.scorer.result() if self.scorer else NO_PROMPT_LOGPROBS
+        self.scorer = None
+        events: list[EngineEvent] = [TokensGenerated(assignment, (token,), logprobs, prompt_logprobs)]
+        if token in request.stop_token_ids:
+            events.append(JobEnded(assignment, FinishReason.STOP))
+        elif self.generated == request.max_new_tokens:
+            events.append(JobEnded(assignment, FinishReason.LENGTH))
+        elif self.grammar is not None:
+            self.grammar.advance(token)
+        return events
+
+    def _allowed_tokens(self, vocab: int) -> Tensor | None:
+        """Return the bool `[vocab]` mask of the next token, or None. `min_tokens` yields if it would leave no token."""
+        request = self.job.request
+        allowed = torch.from_numpy(self.grammar.mask.result()) if self.grammar else None
+        if len(self.tokens) - request.output_start >= request.sampling.min_tokens:
+            return allowed
+        continuing = torch.ones(vocab, dtype=torch.bool) if allowed is None else allowed.clone()
+        continuing[[token for token in request.stop_token_ids if token < vocab]] = False
+        return continuing if continuing.any() else allowed

@@ -1,0 +1,142 @@
+"""Sample a token from logits, reproducibly on any worker.
+
+The steps run in a fixed order, and ties always go to the lowest token id:
+
+1. The repetition penalty applies to tokens in the prompt and the output (Keskar et al., "CTRL", 2019).
+2. The frequency and presence penalties apply to tokens in the output, as in OpenAI's API.
+3. The logit bias is added, and the tokens that the grammar or `min_tokens` forbids are masked.
+4. At temperature 0 the largest logit wins. Otherwise a float64 softmax is truncated by top-k, top-p and then min-p.
+5. A random number that depends only on the seed, position and choice index selects from the cumulative distribution.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from segue.controller.protocol import Sampling
+from segue_worker.engines.native.runtime.errors import NotFiniteError
+from segue_worker.engines.native.runtime.philox import uniform
+
+_SHORTLIST = 2048  # top_p tries this many tokens before it sorts the whole vocabulary.
+
+
+class Sampler:
+    """The sampling state of one completion.
+
+    Args:
+        sampling: The request's parameters. Zero disables a parameter.
+        tokens: The prompt, followed by the earlier output if the stream is being resumed.
+        output_start: Where that output starts. It is replayed to rebuild the penalties.
+        choice: The index of this completion in a request with `n > 1`.
+
+    Attributes:
+        takes_argmax: Whether an unmasked token is the argmax of the raw logits, which the caller can batch.
+    """
+
+    def __init__(
+        self,
+        sampling: Sampling,
+        tokens: Sequence[int] = (),
+        output_start: int = 0,
+        choice: int = 0,
+    ) -> None:
+        self._sampling = sampling
+        self._choice = choice
+        self._penalize_repeats = sampling.repetition_penalty not in (0.0, 1.0)
+        penalized = self._penalize_repeats or sampling.presence_penalty or sampling.frequency_penalty
+        self.takes_argmax = not (sampling.temperature or sampling.logit_bias or penalized)
+        self._output_counts: Counter[int] = Counter()
+        self._seen = set(tokens[:output_start] if self._penalize_repeats else ())
+        for token in tokens[output_start:]:
+            self.advance(token)
+
+    def advance(self, token: int) -> None:
+        """Record the next output token."""
+        self._output_counts[token] += 1
+        if self._penalize_repeats:
+            self._seen.add(token)
+
+    def sample(self, logits: Tensor, position: int, allowed: Tensor | None = None) -> int:
+        """Choose the token at `position` in the sequence from its raw `[vocab]` logits, which are left unchanged.
+
+        `allowed` is a bool `[vocab]` mask, or None to allow every token.
+
+        Raises:
+            NotFiniteError: If a logit is NaN or every token is masked.
+        """
+        adjusted = self._adjust_logits(logits, allowed)
+        sampling = self._sampling
+        max_logit = float(adjusted.max())
+        if math.isnan(max_logit) or max_logit == -math.inf:
+            raise NotFiniteError(f"the largest logit at position {position} is {max_logit}: no token can be chosen")
+        if sampling.temperature == 0.0:
+            return int(adjusted.argmax())
+        scaled = (adjusted.double() - max_logit) / sampling.temperature
+        return inverse_cdf(_truncate(scaled.exp_(), sampling), uniform(sampling.seed, position, self._choice))
+
+    def _adjust_logits(self, logits: Tensor, allowed: Tensor | None) -> Tensor:
+        """Return a copy of the logits with the penalties, the bias and the mask applied."""
+        sampling = self._sampling
+        adjusted = logits.float().clone()
+        device = logits.device
+        if self._seen:
+            ids = torch.tensor(sorted(self._seen), dtype=torch.int64, device=device)
+            old = adjusted[ids]
+            adjusted[ids] = torch.where(old > 0, old / sampling.repetition_penalty, old * sampling.repetition_penalty)
+        if self._output_counts and (sampling.frequency_penalty != 0.0 or sampling.presence_penalty != 0.0):
+            ids = torch.tensor(list(self._output_counts), dtype=torch.int64, device=device)
+            counts = torch.tensor(list(self._output_counts.values()), dtype=torch.float32, device=device)
+            adjusted[ids] -= counts * sampling.frequency_penalty + sampling.presence_penalty
+        if sampling.logit_bias:
+            ids = torch.tensor([token for token, _ in sampling.logit_bias], dtype=torch.int64, device=device)
+            bias = torch.tensor([value for _, value in sampling.logit_bias], dtype=torch.float32, device=device)
+            adjusted.index_add_(0, ids, bias)
+        if allowed is not None:
+            adjusted.masked_fill_(~allowed.to(device), float("-inf"))
+        return adjusted
+
+
+def inverse_cdf(weights: Tensor, quantile: float) -> int:
+    """Return the first token id at which the cumulative float64 weight exceeds `quantile` of the total."""
+    cumulative = weights.cumsum(0)
+    target = torch.tensor([quantile], dtype=torch.float64, device=weights.device) * cumulative[-1]
+    index = int(torch.searchsorted(cumulative, target, right=True))
+    if index < len(weights):
+        return index
+    return int(torch.nonzero(weights)[-1])  # Rounding made the target equal to the total weight.
+
+
+def _truncate(weights: Tensor, sampling: Sampling) -> Tensor:
+    """Zero the weights that top-k, top-p and min-p exclude. The weights are scaled so that the largest is 1."""
+    if 0 < sampling.top_k < len(weights):
+        weights = torch.where(top_k_mask(weights, sampling.top_k), weights, 0.0)
+    if 0.0 < sampling.top_p < 1.0:
+        weights = torch.where(top_k_mask(weights, _nucleus_size(weights, sampling.top_p)), weights, 0.0)
+    if sampling.min_p > 0.0:
+        weights = torch.where(weights >= sampling.min_p, weights, 0.0)
+    return weights
+
+
+def _nucleus_size(weights: Tensor, top_p: float) -> int:
+    """Return how many of the most likely tokens are needed to reach `top_p` of the total weight."""
+    target = weights.sum() * top_p
+    cumulative = torch.topk(weights, min(_SHORTLIST, len(weights))).values.cumsum(0)
+    if float(cumulative[-1]) < float(target):
+        cumulative = weights.sort(descending=True).values.cumsum(0)
+    return min(int((cumulative < target).sum()) + 1, len(weights))
+
+
+def top_k_mask(values: Tensor, count: int) -> Tensor:
+    """Return a bool mask of the `count` largest values. Unlike `torch.topk`, ties go to the lowest index."""
+    if count >= len(values):
+        return torch.ones_like(values, dtype=torch.bool)
+    threshold = torch.topk(values, count).values[-1]
+    keep = values > threshold
+    ties = torch.nonzero(values == threshold).flatten()
+    keep[ties[: count - int(keep.sum())]] = True
+    return keep

@@ -1,0 +1,100 @@
+"""Prefill coalescing: compute a prefix once when several concurrent requests share it.
+
+The earliest request, the *leader*, computes the prefix. Its *followers* wait here, then start from the cached pages.
+Waiting costs them nothing, because the scheduler would serve the leader's prefill first anyway. If the leader ends
+early, the first follower becomes the new leader.
+
+A leader that restores the prefix depends on storage, which may be slow. Followers wait for such a leader only as long
+as computing the prefix would take.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+
+from segue.controller.protocol import AssignmentId
+from segue.paging.admission import PendingPrefix
+from segue.paging.pool import PagePool
+from segue_worker.engines.paged.job import Job
+
+
+@dataclass(slots=True)
+class _Follower:
+    job: Job
+    prefix: PendingPrefix
+    timer: asyncio.TimerHandle
+    timed_out: bool = False
+
+
+class PrefillCoalescer:
+    """Holds back jobs until their shared prefix is cached. Runs on the event loop.
+
+    Args:
+        pool: The page pool, which knows which prefixes are being computed.
+        restoring: A live view of the assignments that are being restored.
+        start_job: Passes a job on to the step loop.
+        estimate_ms: Predicts the time to finish the queued prefills plus prompts of the given lengths.
+    """
+
+    def __init__(
+        self,
+        pool: PagePool,
+        restoring: Collection[AssignmentId],
+        start_job: Callable[[Job], None],
+        estimate_ms: Callable[[Sequence[int]], float],
+    ) -> None:
+        self._pool = pool
+        self._restoring = restoring
+        self._start_job = start_job
+        self._estimate_ms = estimate_ms
+        self._followers: dict[AssignmentId, _Follower] = {}
+
+    def __len__(self) -> int:
+        return len(self._followers)
+
+    def prefill_tokens(self) -> list[int]:
+        """Return the prompt tokens that each follower must compute after its shared prefix."""
+        return [len(follower.job.request.tokens) - follower.prefix.end for follower in self._followers.values()]
+
+    def submit(self, job: Job) -> None:
+        """Start the job now, or hold it if an earlier request is producing a prefix that it can reuse."""
+        prefix = self._pool.pending_prefix(job.assignment)
+        if prefix is None:
+            self._start_job(job)
+            return
+        timeout_s = self._estimate_ms([prefix.end - job.cached_tokens]) / 1e3
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._on_timeout, job.assignment)
+        self._followers[job.assignment] = _Follower(job, prefix, timer)
+
+    def remove(self, assignment: AssignmentId) -> bool:
+        """Drop a job without starting it, and return whether it was waiting here."""
+        follower = self._followers.pop(assignment, None)
+        if follower is not None:
+            follower.timer.cancel()
+        return follower is not None
+
+    def start_ready_jobs(self) -> None:
+        """Start the followers that no longer need to wait. Call this after every step, restore and release."""
+        if self._followers:
+            prefixes = {assignment: follower.prefix for assignment, follower in self._followers.items()}
+            for assignment in self._pool.followers_to_recheck(prefixes):
+                self._recheck(assignment)
+
+    def _on_timeout(self, assignment: AssignmentId) -> None:
+        self._followers[assignment].timed_out = True
+        self._recheck(assignment)
+
+    def _recheck(self, assignment: AssignmentId) -> None:
+        follower = self._followers[assignment]
+        prefix = self._pool.pending_prefix(assignment, ignore=self._restoring if follower.timed_out else ())
+        if prefix is not None:
+            follower.prefix = prefix
+            return
+        self.remove(assignment)
+        job = follower.job
+        # A follower that gave up on a slow restore computes the prefix itself, and queue estimates must show that.
+        if not follower.timed_out or self._pool.is_cached(follower.prefix.hash):
+            job = replace(job, cached_tokens=max(job.cached_tokens, follower.prefix.end))
+        self._start_job(job)

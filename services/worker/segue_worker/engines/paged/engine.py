@@ -1,0 +1,272 @@
+"""The engine interface implemented on a page pool: token ranges are translated to page ids here.
+
+An *assignment* is one attempt to run a request on this worker. A *checkpoint* saves computed KV cache to storage, and a
+*restore* loads it back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.objects import ObjectView
+from segue.continuation.tenancy import owner
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, Resident, Tier, TierCost
+from segue.paging.admission import AllocationRequest
+from segue.paging.errors import PrefixGoneError, ReservationError
+from segue.paging.pool import PagePool
+from segue.paging.route import Namespace
+from segue.paging.sizing import GroupSpec, PageSizes
+from segue.paging.tables import ChunkPages, GroupPages
+from segue.service.logs import get_logger
+from segue_worker.engines.base import (
+    AdmissionError,
+    CheckpointRange,
+    ChunkLoad,
+    Engine,
+    EngineEvent,
+    EngineInfo,
+    EngineStats,
+    EventSink,
+    GroupKV,
+    GroupRange,
+    JobEnded,
+    PrefillFinished,
+    PrefillProgress,
+    RangeCompleted,
+    Reservation,
+    ResidencyUpdate,
+    TokensGenerated,
+)
+from segue_worker.engines.paged.coalescing import PrefillCoalescer
+from segue_worker.engines.paged.job import Job
+from segue_worker.engines.paged.reload_cost import ReloadCost, prefill_ms_per_token
+
+log = get_logger(__name__)
+
+_UNMEASURED_MS_PER_TOKEN = 1.0
+
+
+class PagedEngine(Engine):
+    """Admission, prefix caching and checkpoint bookkeeping for an engine that uses `PagePool`.
+
+    A subclass supplies the step loop, which reports through `_emit`, and the memory behind the pages. The public
+    methods are documented in `engines.base`. Create the engine on the event loop that will use it.
+
+    Args:
+        info: The engine's fixed properties.
+        num_pages: KV cache size in pages, by layer group name.
+    """
+
+    _sink: EventSink
+
+    def __init__(self, info: EngineInfo, num_pages: Mapping[str, int]) -> None:
+        self._info = info
+        self._event_loop = asyncio.get_running_loop()
+        self._reload_cost = ReloadCost(info.layout)
+        self.pool = PagePool(
+            [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
+            PageSizes(info.page_size, CHUNK_TOKENS, info.max_num_batched_tokens),
+            self._reload_cost,
+        )
+        self._jobs: dict[AssignmentId, Job] = {}
+        # For each assignment being restored: the prompt tokens left to prefill afterwards.
+        self._restoring: dict[AssignmentId, int] = {}
+        # For each planned restore: the destination pages, by chunk hash.
+        self._load_targets: dict[AssignmentId, dict[str, ChunkPages]] = {}
+        self._coalescer = PrefillCoalescer(self.pool, self._restoring.keys(), self._start_job, self._estimate_queue_ms)
+
+    # --- Supplied by subclasses ---
+
+    @abstractmethod
+    def _start_loop(self) -> None:
+        """Start the step loop."""
+
+    @abstractmethod
+    async def _stop_loop(self) -> None:
+        """Stop the step loop, which emits a cancelled `JobEnded` for each of its jobs."""
+
+    @abstractmethod
+    def _enqueue(self, job: Job) -> None:
+        """Add a job to the step loop, or raise if it cannot run."""
+
+    @abstractmethod
+    def _abort(self, assignment: AssignmentId) -> None:
+        """End a job before the next step, if the step loop has it."""
+
+    @abstractmethod
+    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+        """Predict a new job's wait. `upcoming` has the prefill lengths of admitted jobs that are not enqueued yet."""
+
+    @abstractmethod
+    async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        """Copy each stored object into its target pages."""
+
+    @abstractmethod
+    def _read_pages(self, source: GroupPages) -> GroupKV:
+        """Copy pinned pages to host memory. Called on the capture thread."""
+
+    # --- Lifecycle ---
+
+    def describe(self) -> EngineInfo:
+        return self._info
+
+    def start(self, sink: EventSink) -> None:
+        self._sink = sink
+        self._start_loop()
+
+    def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
+        self._reload_cost.update(self.prefill_costs(), costs)
+
+    async def aclose(self) -> None:
+        for assignment in self._jobs:
+            self.cancel(assignment)
+        await self._stop_loop()
+        await asyncio.sleep(0)  # Deliver the last events.
+
+    # --- Requests ---
+
+    def reserve(
+        self,
+        assignment: AssignmentId,
+        request: GenerationRequest,
+        *,
+        min_cached_tokens: int = 0,
+        chain: Sequence[ChunkEntry] = (),
+    ) -> Reservation:
+        fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
+        namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))
+        allocation = AllocationRequest(
+            namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain), request.scores_prompt
+        )
+        try:
+            reserved = self.pool.reserve(assignment, allocation, time.monotonic())
+        except PrefixGoneError as error:
+            raise AdmissionError(DeclineReason.PREFIX_GONE, str(error)) from error
+        except ReservationError as error:
+            raise AdmissionError(DeclineReason.INSUFFICIENT_PAGES, str(error)) from error
+        self._jobs[assignment] = Job(assignment, request, self.pool.job_pages(assignment), reserved.cached_tokens)
+        if reserved.chunks_to_restore:
+            self._restoring[assignment] = len(request.tokens) - reserved.chunks_to_restore[-1].chunk.end
+        return Reservation(reserved.cached_tokens, reserved.chunks_to_restore)
+
+    def submit(self, assignment: AssignmentId) -> None:
+        was_restoring = self._restoring.pop(assignment, None) is not None
+        self._coalescer.submit(self._jobs[assignment])
+        if was_restoring:
+            self._coalescer.start_ready_jobs()
+
+    def cancel(self, assignment: AssignmentId) -> None:
+        if self._coalescer.remove(assignment):
+            self._emit([JobEnded(assignment, cancelled=True)])
+        else:
+            self._abort(assignment)
+
+    def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
+        del self._jobs[assignment]
+        self._restoring.pop(assignment, None)
+        self._load_targets.pop(assignment, None)
+        ranges = self.pool.release(assignment, time.monotonic())
+        self._coalescer.start_ready_jobs()
+        return ranges
+
+    def _discard(self, assignment: AssignmentId) -> None:
+        """Release an ended job without caching what it computed."""
+        del self._jobs[assignment]
+        self.pool.discard(assignment, time.monotonic())
+
+    def _start_job(self, job: Job) -> None:
+        try:
+            self._enqueue(job)
+        except Exception as error:
+            log.warning("engine rejected a request", request=job.assignment.request_id, error=str(error))
+            self._emit([JobEnded.from_error(job.assignment, error)])
+
+    # --- Events ---
+
+    def _emit(self, events: Sequence[EngineEvent]) -> None:
+        """Schedule a batch of events for delivery on the event loop. Safe to call from any thread."""
+        if events and not self._event_loop.is_closed():
+            self._event_loop.call_soon_threadsafe(self._deliver, events)
+
+    def _deliver(self, events: Sequence[EngineEvent]) -> None:
+        """Pass a step's events to the sink, adding the chunks that it completed."""
+        batch: list[EngineEvent] = []
+        for event in events:
+            batch.append(event)
+            if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
+                new_tokens = event.tokens if isinstance(event, TokensGenerated) else ()
+                completed = self.pool.append_tokens(event.assignment, new_tokens)
+                batch += [RangeCompleted(event.assignment, token_range) for token_range in completed]
+        self._sink(batch)
+        self._coalescer.start_ready_jobs()
+
+    # --- Restore ---
+
+    def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
+        targets = self.pool.plan_restore(assignment, chunks)
+        self._load_targets[assignment] = {target.node.chunk.hash: target for target in targets}
+        return tuple(_without_page_ids(target) for target in targets)
+
+    async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
+        target = self._load_targets[assignment][chunk.node.chunk.hash]
+        await self._write_pages(target.groups, objects)
+        self.pool.mark_loaded(assignment, target)
+
+    def finish_load(self, assignment: AssignmentId, end: int) -> int:
+        del self._load_targets[assignment]
+        cached_tokens = self.pool.finish_restore(assignment, end)
+        self._jobs[assignment] = replace(self._jobs[assignment], cached_tokens=cached_tokens)
+        return cached_tokens
+
+    # --- Checkpoint ---
+
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
+        lease = self.pool.lease(token_range)
+        if lease is None:
+            return None
+        try:
+            return {pages.group: self._read_pages(pages) for pages in lease.groups if pages.group not in skip_groups}
+        finally:
+            self.pool.end_lease(lease)
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        self.pool.settle_checkpoint(token_range, durable=durable)
+
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        return self.pool.take_evicted()
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        return self.pool.backfill(failed)
+
+    # --- Observation ---
+
+    def queue_ms(self) -> float:
+        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._restoring.values()])
+
+    def stats(self) -> EngineStats:
+        return EngineStats(self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), self.pool.late_events)
+
+    def residency_since(self, version: int | None) -> ResidencyUpdate:
+        changes = self.pool.changes_since(version)
+        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
+        return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
+
+    def inflight_prefixes(self) -> Sequence[Resident]:
+        costs = self.prefill_costs()
+        prefixes = []
+        for prefix in self.pool.inflight_prefixes():
+            ms_per_token = prefill_ms_per_token(costs, prefix.end) if costs else _UNMEASURED_MS_PER_TOKEN
+            arrival_ms = prefix.remaining * ms_per_token
+            prefixes.append(Resident(prefix.hash, prefix.end, Tier.INFLIGHT, prefix.fingerprint, arrival_ms))
+        return prefixes
+
+
+def _without_page_ids(target: ChunkPages) -> ChunkLoad:
+    ranges = tuple(GroupRange(pages.group, pages.start, pages.end) for pages in target.groups)
+    return ChunkLoad(target.node, target.tokens, ranges)

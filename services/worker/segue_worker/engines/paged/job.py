@@ -1,0 +1,60 @@
+"""The unit of work of a step loop: a request together with its page tables."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue.paging.tables import JobStart
+
+
+class JobPages(Protocol):
+    """The page tables of one job. The page pool owns them, and the step loop calls these methods on its own thread.
+
+    Full-attention groups are mapped for the whole output in advance. Sliding-window groups are mapped step by step,
+    reusing the pages that have left the window.
+    """
+
+    @property
+    def tables(self) -> Mapping[str, Sequence[int]]:
+        """Page ids in token order, by layer group name. Unmapped entries are -1."""
+        ...
+
+    def begin(self) -> JobStart:
+        """Return the position where prefill starts and the pages to copy first. Called when the job gets a lane."""
+        ...
+
+    def prepare(self, end: int) -> Sequence[str]:
+        """Map the pages for a step that computes up to position `end`, and return the groups whose tables changed."""
+        ...
+
+    def computed(self, end: int) -> None:
+        """Mark positions below `end` as computed, which lets other requests share them."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A request that is ready to prefill and decode.
+
+    Attributes:
+        cached_tokens: Prefix length expected to be cached when the job starts. It is used only for queue estimates;
+            `pages.begin()` gives the actual length.
+    """
+
+    assignment: AssignmentId
+    request: GenerationRequest
+    pages: JobPages
+    cached_tokens: int = 0
+
+    @property
+    def queue_rank(self) -> int:
+        """The key for a stable sort of waiting jobs. A stream that has begun goes before new requests."""
+        return 0 if self.request.resumed else 1
+
+    @property
+    def prefill_tokens(self) -> int:
+        """Prompt tokens that the job is expected to compute."""
+        return len(self.request.tokens) - self.cached_tokens

@@ -1,0 +1,434 @@
+"""The engine interface implemented on vLLM, which runs in a child process (the *host*).
+
+The worker decides admission from local state, so an offer never waits for a step. Everything else goes through vLLM's
+prefix cache: a reservation pins the cached prefix, a restore adds pages to it, and the job then starts from whatever is
+there. A restore that fails therefore costs only the prefill that it would have saved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import itertools
+import secrets
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from segue.chunks.cost import CostMeter
+from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.objects import ObjectView
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import (
+    AssignmentId,
+    DeclineReason,
+    DecodeCost,
+    GenerationRequest,
+    PrefillCost,
+    Resident,
+    Sampling,
+    Tier,
+    TierCost,
+)
+from segue.paging.admission import chain_matches
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue.supervision import report_crash
+from segue_worker.engines.base import (
+    AdmissionError,
+    CheckpointRange,
+    ChunkLoad,
+    Engine,
+    EngineEvent,
+    EngineInfo,
+    EngineStats,
+    EventSink,
+    GroupKV,
+    GroupRange,
+    JobEnded,
+    JobStarted,
+    PrefillFinished,
+    PrefillProgress,
+    RangeCompleted,
+    Reservation,
+    ResidencyUpdate,
+    TokensGenerated,
+)
+from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, measure_steps
+from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.job import Job, Stage
+from segue_worker.engines.vllm.ledger import BlockLedger
+from segue_worker.engines.vllm.prefixes import PrefixIndex
+from segue_worker.engines.vllm.process import HostProcess
+from segue_worker.engines.vllm.staging import Staging
+from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
+
+log = get_logger(__name__)
+
+_WARMUP_LANES = 8
+_IN_VLLM = (Stage.QUEUED, Stage.PREFILLING, Stage.DECODING)
+
+
+class VllmEngine(Engine):
+    """Runs requests on a started host, and stops it on `aclose`. The methods are documented in `engines.base`.
+
+    Args:
+        info: The engine's fixed properties.
+        process: The host.
+        timeout_s: How long the host may be unresponsive.
+
+    Attributes:
+        last_update: The host's latest message, which has the scheduler's own counts.
+    """
+
+    _sink: EventSink
+
+    def __init__(self, info: EngineInfo, process: HostProcess, timeout_s: float) -> None:
+        self.process = process
+        self.last_update = protocol.Update((), {}, {}, process.ready.total_blocks, 0, 0)
+        self._info = info
+        self._event_loop = asyncio.get_running_loop()
+        self._host = HostConnection(process, timeout_s, self._on_update, self._on_failure)
+        self._staging = Staging(process.staging, process.ready, self._host)
+        self._ledger = BlockLedger(process.ready)
+        self._prefixes = PrefixIndex(info)
+        self._costs = StepCosts(info.max_num_batched_tokens, warming_up=True)
+        self._step_started_s = 0.0
+        self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
+        self._job_ids = itertools.count(1)
+        # A job is in the first map until the worker releases it, and in the second until the host does.
+        self._assignments: dict[AssignmentId, Job] = {}
+        self._jobs: dict[int, Job] = {}
+
+    # --- Lifecycle ---
+
+    def describe(self) -> EngineInfo:
+        return self._info
+
+    def start(self, sink: EventSink) -> None:
+        self._sink = sink
+        self._host.start()
+
+    async def warm_up(self) -> None:
+        # A failed warm-up aborts startup. The sink then stays diverted, so the worker never sees a dummy job.
+        worker_sink = self._sink
+        lanes, capacity_tokens = min(self._info.lanes, _WARMUP_LANES), self._ledger.max_sequence_tokens()
+        await measure_steps(self._run_dummy_batch, lanes, capacity_tokens, self._info.model.max_context)
+        self._sink, self._costs.warming_up = worker_sink, False
+        self._prefixes = PrefixIndex(self._info)  # No request can match the dummy pages, which vLLM will evict.
+
+    async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
+        ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
+
+        def collect(events: Sequence[EngineEvent]) -> None:
+            for event in events:
+                if isinstance(event, JobEnded):
+                    ended.put_nowait(event)
+
+        self._sink, prompt = collect, (0,) * prompt_tokens
+        with suppress(AdmissionError):  # A small cache gets a smaller batch.
+            for index in range(size):
+                assignment, salt = AssignmentId(f"warm-up {index}", 1), secrets.token_hex(32)
+                sampling = Sampling(temperature=0.7 if index == 1 else 0.0)  # vLLM warms up only unseeded sampling.
+                request = GenerationRequest(
+                    "warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, sampling=sampling, tenant_salt=salt
+                )
+                self.reserve(assignment, request)
+                self.submit(assignment)
+        while self._assignments:
+            result = await ended.get()
+            if result.error:
+                raise StartError(f"vLLM cannot run a test prompt ({result.error})", remedy="see its output above")
+            self.release(result.assignment)
+
+    def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
+        """Ignore the costs, because vLLM always evicts the least recently used block."""
+
+    async def aclose(self) -> None:
+        await self._host.aclose()
+        self._end_all_jobs()
+
+    def _on_failure(self, error: EngineFailedError) -> None:
+        report_crash("the engine failed", error)
+        self._end_all_jobs(str(error))
+
+    def _end_all_jobs(self, error: str = "") -> None:
+        """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
+        events: list[EngineEvent] = []
+        for job in list(self._jobs.values()):
+            if job.stage in (Stage.FOLLOWING, *_IN_VLLM):
+                job.result = JobEnded(job.assignment, error=error, cancelled=not error)
+            if job.stage not in (Stage.RESERVED, Stage.RESTORING):
+                events += self._on_released(job)
+        if events:
+            self._sink(events)
+
+    # --- Requests ---
+
+    def reserve(
+        self,
+        assignment: AssignmentId,
+        request: GenerationRequest,
+        *,
+        min_cached_tokens: int = 0,
+        chain: Sequence[ChunkEntry] = (),
+    ) -> Reservation:
+        root_hash = root(self._info.model.fingerprint, request.tenant_salt)
+        root_key = hmac.digest(self._key_secret, root_hash.encode(), "sha256")
+        job = Job(next(self._job_ids), assignment, request, root_hash, root_key, self._info.page_size)
+        cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
+        job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
+        if job.start < min(job.page_start(min_cached_tokens), job.reusable_tokens):
+            raise AdmissionError(
+                DeclineReason.PREFIX_GONE, f"expected {min_cached_tokens} cached tokens, but found {cached}"
+            )
+        self._ledger.reserve(job.id, len(request.tokens) + request.max_new_tokens, job.keys_between(0, cached))
+        self._assignments[assignment] = self._jobs[job.id] = job
+        if cached:
+            pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(cached)}
+            job.known_to_host = True
+            self._host.send(protocol.Pin(job.id, pages))
+        if chunks := _chunks_to_restore(job, chain):
+            job.stage, job.start = Stage.RESTORING, job.page_start(chunks[-1].chunk.end)
+        return Reservation(cached, chunks)
+
+    def submit(self, assignment: AssignmentId) -> None:
+        job = self._assignments[assignment]
+        if job.stage is Stage.RESTORING:
+            job.start = job.computed
+            self._enqueue(job)
+            self._start_followers()
+        elif self._awaits_restore(job):
+            # Storage may be slow, so wait only as long as computing the prefix would take.
+            timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
+            job.stage, job.follow_timer = Stage.FOLLOWING, self._event_loop.call_later(timeout_s, self._enqueue, job)
+        else:
+            self._enqueue(job)
+
+    def cancel(self, assignment: AssignmentId) -> None:
+        job = self._assignments.get(assignment)
+        if job and job.stage is Stage.FOLLOWING:
+            self._free_blocks(job, JobEnded(assignment, cancelled=True))
+        elif job and job.stage in _IN_VLLM:
+            self._host.send(protocol.Cancel(job.id))
+
+    def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
+        job = self._assignments.pop(assignment)
+        if job.active:  # It was never submitted.
+            self._free_blocks(job, None)
+            self._start_followers()
+        return self._prefixes.announce_tail(job)
+
+    def _awaits_restore(self, job: Job) -> bool:
+        """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
+        restoring = (other for other in self._jobs.values() if other.stage is Stage.RESTORING)
+        return any(job.tokens_shared_with(other) > job.computed for other in restoring)
+
+    def _start_followers(self) -> None:
+        for job in list(self._jobs.values()):
+            if job.stage is Stage.FOLLOWING and not self._awaits_restore(job):
+                self._enqueue(job)
+
+    def _enqueue(self, job: Job) -> None:
+        if self._host.closed:
+            self._free_blocks(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
+            return
+        job.advance(Stage.QUEUED)
+        job.known_to_host = True
+        self._host.send(job.submit_command())
+
+    def _free_blocks(self, job: Job, result: JobEnded | None) -> None:
+        """Have the host free a job's blocks. `result` waits for that, so that the client's next request finds room."""
+        job.advance(Stage.RELEASING)
+        job.result = result
+        if job.known_to_host and not self._host.closed:
+            self._host.send(protocol.Release(job.id))
+        elif events := self._on_released(job):
+            self._event_loop.call_soon(self._sink, events)
+
+    # --- The host's events ---
+
+    def _on_update(self, update: protocol.Update) -> None:
+        if update.preemptions > self.last_update.preemptions:
+            log.error("vLLM preempted a request despite its reservation; please report this", total=update.preemptions)
+        self.last_update = update
+        new_pages = self._prefixes.apply(update.cached, update.evicted)
+        record_step(self._costs, update.events, self._jobs)
+        if events := [translated for event in update.events for translated in self._on_event(event, new_pages)]:
+            self._sink(events)
+
+    def _on_event(self, event: protocol.Event, new_pages: set[bytes]) -> Iterator[EngineEvent]:
+        match event:
+            case protocol.Output():
+                yield from self._on_output(self._jobs[event.job], event)
+            case protocol.Prefilled():
+                yield from self._on_prefilled(self._jobs[event.job], event.end, new_pages)
+            case protocol.Started():
+                yield self._on_started(self._jobs[event.job], event.cached_tokens)
+            case protocol.Ended():
+                job = self._jobs[event.job]
+                result = JobEnded(job.assignment, event.finish_reason, event.error, event.cancelled, event.invalid)
+                self._free_blocks(job, result)
+            case protocol.Released():
+                yield from self._on_released(self._jobs[event.holder])
+            case protocol.Stepped():
+                self._step_started_s = time.monotonic()
+
+    def _on_started(self, job: Job, cached_tokens: int) -> JobStarted:
+        job.advance(Stage.PREFILLING)
+        job.start = job.computed = cached_tokens
+        self._ledger.start(job.id, job.keys_between(0, cached_tokens))
+        self._step_started_s = time.monotonic()
+        return JobStarted(job.assignment, cached_tokens)
+
+    def _on_prefilled(self, job: Job, end: int, new_pages: set[bytes]) -> Iterator[EngineEvent]:
+        if job.stage is not Stage.PREFILLING or end <= job.computed:
+            return  # vLLM is recomputing a job that it has preempted.
+        # If several jobs compute the same page, later requests get the first one's copy.
+        first_copies = new_pages.intersection(job.keys_between(job.computed, end))
+        new_pages -= first_copies
+        self._ledger.share(job.id, first_copies)
+        job.computed = end
+        if end < len(job.tokens):
+            yield PrefillProgress(job.assignment, end)
+        else:
+            job.advance(Stage.DECODING)
+            first_token_ms = self._costs.decode_ms(self._count(Stage.DECODING))
+            queued_ms = self._costs.prefill_ms(end - job.tokens_ahead, end)
+            yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
+        yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
+
+    def _on_output(self, job: Job, output: protocol.Output) -> Iterator[EngineEvent]:
+        job.append(output.tokens)
+        job.computed = len(job.tokens) - 1
+        self._ledger.decoded(job.id, job.generated)
+        yield TokensGenerated(job.assignment, output.tokens, output.logprobs, output.prompt_logprobs)
+        yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
+
+    def _on_released(self, job: Job) -> list[EngineEvent]:
+        job.advance(Stage.ENDED)
+        del self._jobs[job.id]
+        self._ledger.release(job.id)
+        return [job.result] if job.result else []
+
+    # --- Restore ---
+
+    @property
+    def load_meter(self) -> CostMeter:
+        return self._staging.meter
+
+    def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
+        job, size, plan = self._assignments[assignment], self._info.page_size, []
+        missing = self._missing_pages(job, chunks[-1].chunk.end)
+        for entry in chunks:
+            start, end = entry.chunk.start, entry.chunk.end
+            ranges = tuple(
+                GroupRange(group, min(pages) * size, (max(pages) + 1) * size)
+                for group, indices in missing.items()
+                if (pages := indices.intersection(range(start // size, end // size)))
+            )
+            plan.append(ChunkLoad(entry, job.request.tokens[start:end], ranges))
+        return tuple(plan)
+
+    async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
+        if not chunk.ranges:
+            return
+        job = self._assignments[assignment]
+        pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
+        # The windows of abandoned plans stay pinned until the job starts.
+        limits = self.process.ready.max_job_pages
+        if any(len(job.loaded[group]) + len(keys) > limits[group] for group, keys in pages.items()):
+            raise RuntimeError("the restore was shortened too often for its sliding windows to fit the reservation")
+        job.known_to_host = True
+        if not await self._staging.load(job.id, pages, list(zip(chunk.ranges, objects, strict=True))):
+            raise RuntimeError("vLLM could not load a chunk")
+        for part in chunk.ranges:
+            job.loaded[part.group].update(range(part.start // job.page_size, part.end // job.page_size))
+
+    def finish_load(self, assignment: AssignmentId, end: int) -> int:
+        job = self._assignments[assignment]
+        if job.page_start(end) > job.computed and not any(self._missing_pages(job, end).values()):
+            job.computed = job.page_start(end)
+            self._prefixes.extend(job, restored=True)
+        return job.computed
+
+    def _missing_pages(self, job: Job, end: int) -> dict[str, set[int]]:
+        """Return the page indices that each layer group lacks for prefill to start at the last page before `end`."""
+        size = job.page_size
+        return {
+            part.group: set(range(max(part.start, job.computed) // size, part.end // size)) - job.loaded[part.group]
+            for part in self._info.layout.needed(job.page_start(end))
+        }
+
+    # --- Checkpoint ---
+
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
+        keys = self._prefixes.keys_of(token_range)
+        if not keys or self._host.closed:
+            return None
+        groups = [group for group in self._info.layout.groups if group.name not in skip_groups]
+        captured = self._staging.capture({group.name: keys for group in groups}) if groups else {}
+        return captured if all(group.window or group.name in captured for group in groups) else None
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        self._prefixes.settle(token_range)
+
+    def take_evicted(self) -> Sequence[CheckpointRange]:
+        return self._prefixes.take_evicted()
+
+    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+        return self._prefixes.backfill(failed)
+
+    # --- Observation ---
+
+    def queue_ms(self) -> float:
+        step_elapsed_ms = (time.monotonic() - self._step_started_s) * 1e3
+        return predict_queue_ms(self._costs, self._jobs.values(), self._info.lanes, step_elapsed_ms)
+
+    def stats(self) -> EngineStats:
+        pool = self._ledger.pages(len(self._prefixes))
+        return EngineStats(
+            pages={group.name: pool for group in self._info.layout.groups},
+            evicted_pages={"capacity": self._prefixes.evicted_pages},
+            coalesced_jobs=self._count(Stage.FOLLOWING),
+            preemptions=self.last_update.preemptions,
+            prefilled_tokens=self.last_update.prefilled_rows,
+        )
+
+    def prefill_costs(self) -> Sequence[PrefillCost]:
+        return self._costs.prefill_table()
+
+    def decode_costs(self) -> Sequence[DecodeCost]:
+        return self._costs.decode_table()
+
+    def residency_since(self, version: int | None) -> ResidencyUpdate:
+        return self._prefixes.changes_since(version)
+
+    def inflight_prefixes(self) -> Sequence[Resident]:
+        prefixes: dict[str, Resident] = {}
+        # The job that has come furthest determines when a prefix arrives.
+        for job in sorted((job for job in self._jobs.values() if job.active), key=lambda job: -job.computed):
+            for index in range(job.computed // CHUNK_TOKENS, len(job.chunk_hashes)):
+                digest, end = job.chunk_hashes[index], (index + 1) * CHUNK_TOKENS
+                if digest not in prefixes and not self._prefixes.has_chunk(digest):
+                    arrival_ms = self._costs.prefill_ms(job.computed, end)
+                    prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)
+        return list(prefixes.values())
+
+    def _count(self, stage: Stage) -> int:
+        return sum(job.stage is stage for job in self._jobs.values())
+
+
+def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntry, ...]:
+    """Return the offered chunks that add whole pages to a job's cached prefix, if they match its tokens."""
+    chunks = tuple(
+        entry
+        for entry in chain
+        if max(job.computed, entry.chunk.start) < job.page_start(entry.chunk.end) <= job.reusable_tokens
+    )
+    index = job.computed // CHUNK_TOKENS
+    parent = job.chunk_hashes[index - 1] if index else job.root_hash
+    if not chunks or (chunks[0].chunk.start, chunks[0].chunk.parent) != (index * CHUNK_TOKENS, parent):
+        return ()
+    return chunks if chain_matches(chunks, job.request.tokens) else ()

@@ -1,0 +1,132 @@
+"""Start vLLM from the worker's settings, and build the engine around it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
+from segue.controller.catalog_facts import Model
+from segue.models.errors import ModelError
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.identity import identify
+from segue_worker.engines.vllm.ledger import BlockLedger
+from segue_worker.engines.vllm.process import HostProcess
+from segue_worker.engines.vllm.staging import SLOTS
+from segue_worker.models.content import template_hash
+from segue_worker.models.source import progress_logger, resolve
+from segue_worker.settings import WorkerSettings
+
+log = get_logger(__name__)
+
+_VLLM_FLAGS = {
+    "dtype": "--dtype",
+    "max_context": "--max-model-len",
+    "lanes": "--max-num-seqs",
+    "max_num_batched_tokens": "--max-num-batched-tokens",
+    "kv_cache_bytes": "--kv-cache-memory-bytes",
+    "gpu_memory_utilization": "--gpu-memory-utilization",
+    "page_size": "--block-size",
+}
+
+
+async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
+    """Download the configured model if necessary, start vLLM on it, and build an engine that is not yet started.
+
+    Raises:
+        StartError: If the model cannot be found, or vLLM cannot run it.
+    """
+    try:
+        info, process = await _start_host(settings)
+    except ModelError as error:
+        raise StartError(error.problem, remedy=error.remedy) from error
+    blocks, context = process.ready.total_blocks, info.model.max_context
+    log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, block_size=info.page_size)
+    return VllmEngine(info, process, settings.vllm_timeout_s)
+
+
+def vllm_arguments(settings: WorkerSettings) -> tuple[str, ...]:
+    """Return vLLM's arguments. Settings that were not given are left out, because its defaults suit a GPU better."""
+    given = settings.model_dump(include=set(_VLLM_FLAGS), exclude_unset=True)
+    flags = [part for name, value in given.items() if value for part in (_VLLM_FLAGS[name], str(value))]
+    return (*flags, *shlex.split(settings.vllm_args))
+
+
+def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the host's environment variables, without the worker's secrets and packages.
+
+    Raises:
+        StartError: If the `device` setting is invalid.
+    """
+    environment = {name: value for name, value in inherited.items() if not name.startswith(("SEGUE_", "AWS_"))}
+    if paths := environment.get("PYTHONPATH"):
+        kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
+        environment["PYTHONPATH"] = os.pathsep.join(kept)
+    if os.sep in settings.vllm_python:
+        # vLLM compiles kernels with programs from its environment, such as ninja.
+        programs = Path(settings.vllm_python).expanduser().absolute().parent
+        environment["PATH"] = f"{programs}{os.pathsep}{inherited.get('PATH', os.defpath)}"
+    if settings.threads:
+        environment["OMP_NUM_THREADS"] = str(settings.threads)
+    if settings.device not in ("auto", "cpu", "cuda"):
+        environment["CUDA_VISIBLE_DEVICES"] = _gpu_of(settings.device, inherited.get("CUDA_VISIBLE_DEVICES"))
+    return environment
+
+
+def _gpu_of(device: str, visible: str | None) -> str:
+    """Translate cuda:N, which counts only the visible GPUs, into an entry of CUDA_VISIBLE_DEVICES."""
+    kind, _, index = device.partition(":")
+    if kind != "cuda" or not index.isdecimal():
+        raise StartError(f"unknown device {device!r}", remedy="use auto, cpu, cuda or cuda:N")
+    if visible is None:
+        return index
+    gpus = visible.split(",")
+    if int(index) >= len(gpus):
+        raise StartError(f"there is no {device} with CUDA_VISIBLE_DEVICES={visible}", remedy="use a lower index")
+    return gpus[int(index)]
+
+
+async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess]:
+    python = os.path.expanduser(settings.vllm_python) or sys.executable  # noqa: ASYNC240, PTH111 - keeps a "./" prefix
+    # The process comes first, so that a wrong interpreter is reported before a long download.
+    process = HostProcess(python, host_environment(settings, os.environ))
+    try:
+        folder = await asyncio.to_thread(resolve, settings.model, settings.cache_dir.expanduser(), progress_logger())
+        log.info("starting vLLM", python=python, pid=process.pid)
+        await process.start(protocol.Start(str(folder), vllm_arguments(settings), SLOTS))
+        return await asyncio.to_thread(_describe, settings, folder, process.ready), process
+    except BaseException:
+        await process.stop()
+        raise
+
+
+def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> EngineInfo:
+    if settings.device.partition(":")[0] not in ("auto", device := ready.model.variant.device):
+        raise StartError(
+            f"the device is {settings.device}, but this build of vLLM runs on {device}",
+            remedy="use --device auto, or set --vllm-python to a build for that device",
+        )
+    if ready.block_size % TAIL_TOKENS:
+        raise StartError(f"vLLM's block size is {ready.block_size}", remedy=f"use a multiple of {TAIL_TOKENS}")
+    identity, layout = identify(folder, ready.model), ready.model.layout
+    model = Model(
+        identity.fingerprint,
+        catalog_groups(layout),
+        CHUNK_TOKENS,
+        identity.weights,
+        identity.variant.text,
+        min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),
+        template_hash(folder),
+        ready.vocab_size,
+    )
+    return EngineInfo(
+        model, settings.model_name, layout, ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens
+    )

@@ -1,0 +1,68 @@
+"""Which of vLLM's engine arguments Segue sets or rules out. All others pass through unchanged."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from segue_worker.engines.vllm.host.protocol import StartError
+
+REQUIRED: Mapping[str, Any] = {
+    "enable_prefix_caching": True,
+    "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
+    "scheduling_policy": "priority",  # Resumed requests go first.
+    "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
+}
+
+# Arguments that must keep vLLM's default, by reason.
+_REFUSED: Mapping[str, tuple[str, ...]] = {
+    "the model comes from the worker's own settings": (
+        "model",
+        "model_weights",
+        "revision",
+        "served_model_name",
+        "tokenizer",
+        "weight_transfer_config",
+    ),
+    "Segue moves and stores the KV cache itself": ("kv_transfer_config", "kv_offloading_size", "ec_transfer_config"),
+    "KV cache events would publish tenants' tokens": ("kv_events_config",),
+    "Segue names the blocks in the prefix cache": ("prefix_caching_hash_algo", "prefix_match_unit"),
+    "Segue decides which requests to admit": (
+        "scheduler_cls",
+        "watermark",
+        "max_num_queued_reqs",
+        "max_num_queued_tokens",
+    ),
+    "LoRA adapters are not supported": ("enable_lora",),
+    "speculative decoding is not supported": ("speculative_config", "spec_method", "spec_model", "spec_tokens"),
+    "a worker is one replica, so start more workers instead": ("data_parallel_size", "enable_elastic_ep"),
+    "a model can be split only with --tensor-parallel-size, on one machine": (
+        "pipeline_parallel_size",
+        "prefill_context_parallel_size",
+        "decode_context_parallel_size",
+        "nnodes",
+    ),
+}
+_LOCAL_EXECUTORS = ("uni", "mp")
+
+
+def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> None:
+    """Raise `StartError` for an argument that Segue cannot honour.
+
+    Args:
+        given: The operator's arguments that differ from vLLM's defaults, by `EngineArgs` field.
+        required: The values that Segue sets.
+    """
+    for reason, names in _REFUSED.items():
+        for name in names:
+            if name in given:
+                raise _refusal(name, reason)
+    for name, value in required.items():
+        if given.get(name, value) != value:
+            raise _refusal(name, f"Segue needs it to be {value!r}, not {given[name]!r}")
+    if given.get("distributed_executor_backend", "mp") not in _LOCAL_EXECUTORS:
+        raise _refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
+
+
+def _refusal(name: str, reason: str) -> StartError:
+    return StartError(f"remove --{name.replace('_', '-')} from --vllm-args: {reason}")

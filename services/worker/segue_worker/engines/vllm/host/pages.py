@@ -1,0 +1,178 @@
+"""vLLM's prefix cache seen as pages: pins, copies in progress, and the changes to report. It does no I/O.
+
+vLLM enters a block into its prefix cache when it schedules the step that will write it. Later steps may rely on such a
+block, so it can be pinned. Copies run beside the steps, so a block is captured or reported only once it is *written*.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from segue_worker.engines.vllm.host.protocol import KEY_BYTES, Capture, Copied, Load, PageKeys, Pin
+
+BlockName = tuple[int, bytes]
+"""A vLLM cache group and a block hash, which begins with the key of the block's page."""
+
+
+class BlockPool(Protocol):
+    """vLLM's reference-counted blocks, by id."""
+
+    def names(self, cache_group: int, key: bytes) -> list[BlockName]:
+        """Return the names of a page's blocks in one cache group, in token order."""
+
+    def find(self, name: BlockName) -> int | None:
+        """Return the block that a new request would reuse."""
+
+    def name_of(self, block: int) -> BlockName | None:
+        """Return the name under which a block is cached."""
+
+    def allocate(self, count: int) -> list[int]:
+        """Take and pin the least recently used free blocks."""
+
+    def insert(self, name: BlockName, block: int) -> None:
+        """Enter an allocated block into the prefix cache."""
+
+    def pin(self, blocks: Sequence[int]) -> None:
+        """Add a reference to each block."""
+
+    def unpin(self, blocks: Sequence[int]) -> None:
+        """Drop a reference to each block. The last block will be evicted first."""
+
+    def evict_unused(self, blocks: Iterable[int]) -> None:
+        """Remove those of the blocks that have no reference from the prefix cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A copy for every rank to make. `blocks` has block ids in token order, by layer group and vLLM cache group."""
+
+    slot: int
+    to_device: bool
+    blocks: Mapping[str, Mapping[int, list[int]]]
+
+
+@dataclass(frozen=True, slots=True)
+class _PendingCopy:
+    command: Load | Capture
+    groups: tuple[str, ...]
+    blocks: Mapping[BlockName, int]
+
+
+class PageCache:
+    """Owns every block reference that is not vLLM's own."""
+
+    def __init__(self, pool: BlockPool, cache_groups: Mapping[str, tuple[int, ...]]) -> None:
+        self._pool = pool
+        self._cache_groups = cache_groups
+        self._written: set[int] = set()
+        self._held: defaultdict[int, list[int]] = defaultdict(list)
+        self._copies: deque[_PendingCopy] = deque()
+        self._changed: dict[BlockName, None] = {}  # An ordered set.
+
+    # --- Pins ---
+
+    def pin(self, command: Pin) -> None:
+        found = map(self._pool.find, self._names(command.pages))
+        self.hold(command.holder, [block for block in found if block is not None])
+
+    def hold(self, holder: int, blocks: Sequence[int]) -> None:
+        self._pool.pin(blocks)
+        self._held[holder] += blocks
+
+    def release(self, holder: int) -> None:
+        self._pool.unpin(self._held.pop(holder, []))
+
+    # --- Copies, which finish in the order in which they began ---
+
+    def begin_load(self, command: Load, spare_blocks: int) -> Copy | None:
+        """Allocate the blocks for a load, or return None if it needs more than `spare_blocks`."""
+        names = self._names(command.pages)
+        if len(names) > spare_blocks:
+            return None
+        blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
+        return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
+
+    def begin_capture(self, command: Capture) -> Copy | None:
+        """Pin the layer groups whose pages are all written, or return None if there is none."""
+        found = {group: blocks for group, keys in command.pages.items() if (blocks := self._find_written(group, keys))}
+        if not found:
+            return None
+        blocks = {name: block for of_group in found.values() for name, block in of_group.items()}
+        self._pool.pin(list(blocks.values()))
+        return self._begin(_PendingCopy(command, tuple(found), blocks))
+
+    def finish_copy(self, *, succeeded: bool) -> Copied:
+        copy = self._copies.popleft()
+        if succeeded and isinstance(copy.command, Load):
+            for name, block in copy.blocks.items():
+                if self._pool.find(name) is None:  # Otherwise share the block that another load or job has filled.
+                    self._pool.insert(name, block)
+                    self._written.add(block)
+                self._changed[name] = None
+            self.pin(Pin(copy.command.holder, copy.command.pages))
+        self._pool.unpin(list(copy.blocks.values()))
+        return Copied(copy.command.slot, copy.groups if succeeded else ())
+
+    def is_copying(self) -> bool:
+        return bool(self._copies)
+
+    def is_loading(self, holder: int) -> bool:
+        return any(isinstance(copy.command, Load) and copy.command.holder == holder for copy in self._copies)
+
+    def _begin(self, copy: _PendingCopy) -> Copy:
+        self._copies.append(copy)
+        ids = defaultdict(list)
+        for (cache_group, _), block in copy.blocks.items():
+            ids[cache_group].append(block)
+        blocks = {group: {index: ids[index] for index in self._cache_groups[group]} for group in copy.groups}
+        return Copy(copy.command.slot, isinstance(copy.command, Load), blocks)
+
+    # --- Residency ---
+
+    def on_written(self, block: int) -> None:
+        """Record that a finished step has filled a block."""
+        self._written.add(block)
+        if (name := self._pool.name_of(block)) is None:
+            return
+        self._changed[name] = None
+        # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
+        if (oldest := self._pool.find(name)) is not None and oldest != block:
+            self._pool.evict_unused([oldest])
+
+    def on_evicting(self, block: int) -> None:
+        """Record that vLLM is about to discard a block's contents."""
+        self._written.discard(block)
+        if (name := self._pool.name_of(block)) is not None:
+            self._changed[name] = None
+
+    def take_changes(self) -> tuple[PageKeys, PageKeys]:
+        """Return the pages that were cached and the pages that were evicted since the last call."""
+        cached: dict[str, list[bytes]] = {}
+        evicted: dict[str, list[bytes]] = {}
+        for group, indices in self._cache_groups.items():
+            for key in dict.fromkeys(digest[:KEY_BYTES] for index, digest in self._changed if index in indices):
+                (cached if self._find_written(group, [key]) else evicted).setdefault(group, []).append(key)
+        self._changed.clear()
+        return cached, evicted
+
+    def _find_written(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:
+        """Return all blocks of these pages, or none if any is missing."""
+        blocks = {}
+        for name in self._names({group: keys}):
+            block = self._pool.find(name)
+            if block is None or block not in self._written:
+                return {}
+            blocks[name] = block
+        return blocks
+
+    def _names(self, pages: PageKeys) -> list[BlockName]:
+        return [
+            name
+            for group, keys in pages.items()
+            for key in keys
+            for index in self._cache_groups[group]
+            for name in self._pool.names(index, key)
+        ]

@@ -1,0 +1,142 @@
+"""The life of the host process: what must happen before vLLM is imported, and how all its processes end.
+
+vLLM's ranks outlive a killed parent and ignore signals while they start, and a process that is stuck in a driver cannot
+watch anything itself. So the host first forks a small *guardian*. When the worker's socket closes or the host exits,
+the guardian kills the host's process group and removes its files. The host in turn exits on any failure, including the
+death of a rank or of the guardian. There is no graceful shutdown, because the host holds nothing durable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import traceback
+import warnings
+from multiprocessing import resource_tracker
+from pathlib import Path
+from typing import NoReturn
+
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Channel, StartError, StartFailed
+
+_REQUIRED_ENVIRONMENT = {
+    # All ranks are on this machine, and the ports that they open have no authentication.
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_LOOPBACK_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "NCCL_SOCKET_IFNAME": "lo",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # The engine core runs in this process.
+    "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # A forked rank would inherit the pipe that the guardian watches.
+}
+
+
+def main(socket_fd: int, staging_fd: int) -> NoReturn:
+    """Run the host until it fails or is killed."""
+    os.set_inheritable(socket_fd, False)
+    os.set_inheritable(staging_fd, False)
+    directory = start_guardian(socket_fd)
+    worker = Channel(socket.socket(fileno=socket_fd))
+    try:
+        start = worker.receive()
+        check_version()
+        _prepare_environment(directory)
+        from segue_worker.engines.vllm.host.server import Server
+
+        server = Server(worker, start, staging_fd, directory)
+    except StartError as error:
+        worker.send(StartFailed(str(error)))
+    except Exception as error:
+        traceback.print_exc()
+        worker.send(StartFailed(f"{type(error).__name__}: {error}"))
+    else:
+        server.run()
+    finally:
+        os._exit(1)
+
+
+def check_version() -> None:
+    """Raise `StartError` unless this interpreter has the supported version of vLLM."""
+    remedy = f"set --vllm-python to the interpreter of an environment with vllm=={VLLM_VERSION}"
+    try:
+        version = importlib.metadata.version("vllm")
+    except importlib.metadata.PackageNotFoundError:
+        raise StartError(f"vLLM is not installed for {sys.executable}: {remedy}") from None
+    if version.partition("+")[0] != VLLM_VERSION:
+        raise StartError(f"{sys.executable} has vLLM {version}, but Segue supports only {VLLM_VERSION}: {remedy}")
+
+
+def _prepare_environment(directory: Path) -> None:
+    os.environ.update(_REQUIRED_ENVIRONMENT, VLLM_RPC_BASE_PATH=str(directory))
+    os.environ.setdefault("VLLM_NO_USAGE_STATS", "1")
+    # On a CPU, vLLM would need a NUMA node for each rank, and bind all workers on a machine to the same cores.
+    os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
+    # Temporary files go where the guardian removes them, except for compiled kernels, which speed up the next start.
+    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(directory.with_name(f"torchinductor_{os.getuid()}")))
+    tempfile.tempdir = str(directory)
+
+
+def start_guardian(socket_fd: int) -> Path:
+    """Fork the guardian and return a private directory that it will remove. Call this before starting any thread."""
+    host = os.getpid()
+    if os.getpgrp() != host:
+        os.setsid()
+    directory = Path(tempfile.mkdtemp(prefix="segue-vllm-"))
+    host_alive, host_alive_writer = os.pipe()
+    resources, resources_writer = os.pipe()
+    guardian = os.fork()
+    if guardian == 0:
+        os.setsid()
+        os.close(host_alive_writer)
+        os.close(resources_writer)
+        threading.Thread(target=_kill_on_hangup, args=(host, socket_fd, host_alive)).start()
+        _clean_up_after(host, resources, directory)
+    os.close(host_alive)
+    os.close(resources)
+    # Python's own tracker of shared memory would be killed with the group, so the guardian takes its place.
+    resource_tracker._resource_tracker._fd = resources_writer  # type: ignore[attr-defined]
+    threading.Thread(target=_die_with, args=(guardian, directory), name="guardian", daemon=True).start()
+    return directory
+
+
+def _kill_on_hangup(group: int, *fds: int) -> None:
+    poller = select.poll()
+    for fd in fds:
+        poller.register(fd, select.POLLRDHUP)
+    poller.poll()
+    _kill(group)
+
+
+def _clean_up_after(group: int, resources: int, directory: Path) -> NoReturn:
+    warnings.simplefilter("ignore")  # The tracker calls everything that it removes a leak.
+    try:
+        resource_tracker.main(resources)  # This returns when the host and every rank have exited.
+    finally:
+        _kill(group)
+        _remove_files(directory)
+        os._exit(0)
+
+
+def _die_with(guardian: int, directory: Path) -> None:
+    os.waitpid(guardian, 0)
+    _remove_files(directory)
+    _kill(os.getpid())
+
+
+def _kill(group: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(group, signal.SIGKILL)
+
+
+def _remove_files(directory: Path) -> None:
+    # CPU ranks exchange tensors through untracked shared memory that is named after their rendezvous file.
+    for rendezvous in directory.glob("vllm_dist_*"):
+        for segment in Path("/dev/shm").glob(f"*{rendezvous.name}*"):  # noqa: S108
+            segment.unlink(missing_ok=True)
+    shutil.rmtree(directory, ignore_errors=True)

@@ -1,0 +1,365 @@
+"""The messages between a worker and its vLLM host, and the layout of their shared staging memory.
+
+The worker runs `host_command` in a new session and passes it one end of a socket pair and an empty memfd. It sends
+`Start` and receives `Ready` or `StartFailed`. After that it sends commands and receives `Update`s, both in order.
+Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
+
+The two sides meet in vLLM's prefix cache. A *page* is `block_size` tokens of one layer group and takes one or more of
+vLLM's *blocks*. Both sides name pages by `page_keys`, so neither block ids nor a tenant's salt cross the socket.
+A *holder* is a number, chosen by the worker, under which pages are pinned. A job's id is also its holder.
+
+    command    answer                                   takes effect
+    Pin        none                                     at once, also during a step
+    Load       Copied                                   at once
+    Capture    Copied                                   at once
+    Release    Released                                 when the holder's job and loads have ended
+    Submit     Started, Prefilled..., Output..., Ended  before the next step
+    Cancel     the job's Ended                          before the next step
+    Ping       Pong                                     before the next step
+
+Messages are pickled, which is safe because only a process and its own child can reach the socket.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import socket
+import struct
+from array import array
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import segue
+import segue_worker
+from segue.continuation.layout import Layout
+from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLogprobs, Sampling, TokenLogprobs
+
+if TYPE_CHECKING:  # It needs numpy, and the host must be able to report an interpreter that has no packages.
+    from segue.continuation.fingerprint import Variant
+
+VLLM_VERSION = "0.32.0"
+SLOT_TOKENS = 256  # A staging slot holds one chunk.
+# A job keeps this much of a shorter sliding window, so that a chunk is still whole for a while after its last token.
+MIN_WINDOW_TOKENS = 2 * SLOT_TOKENS
+KEY_BYTES = 32
+HEADER = struct.Struct("<I")  # The length of the message that follows.
+
+PageKeys = Mapping[str, Sequence[bytes]]
+"""Page keys by layer group name."""
+
+
+def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
+    """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`."""
+    keys = []
+    for end in range(block_size, len(tokens) + 1, block_size):
+        parent = hashlib.sha256(parent + array("q", tokens[end - block_size : end]).tobytes()).digest()
+        keys.append(parent)
+    return keys
+
+
+# --- Start-up ---
+
+
+def host_command(python: str, socket_fd: int, staging_fd: int) -> list[str]:
+    """Return the command that starts a host under vLLM's interpreter. The host finds Segue's modules by itself."""
+    script = Path(__file__).with_name("__main__.py")
+    return [python, "-P", str(script), str(socket_fd), str(staging_fd), *segue.__path__, *segue_worker.__path__]
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The worker's first message.
+
+    Attributes:
+        model: The model's local directory.
+        arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
+        staging_slots: Number of chunks that the staging memory holds.
+    """
+
+    model: str
+    arguments: tuple[str, ...]
+    staging_slots: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelDescription:
+    """What a rank knows about the loaded model.
+
+    Attributes:
+        layout: The layer groups as they are stored, with the KV heads of all ranks.
+        cache_groups: Indices of the vLLM KV cache groups that hold each layer group.
+        architecture: The effective model config and related options, as JSON values, for the fingerprint.
+        variant: How vLLM runs the model, also for the fingerprint.
+    """
+
+    layout: Layout
+    cache_groups: Mapping[str, tuple[int, ...]]
+    architecture: Mapping[str, Any]
+    variant: Variant
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """vLLM has started, and the staging memory has its final size.
+
+    Attributes:
+        block_size: Tokens per page. It divides `SLOT_TOKENS`.
+        total_blocks: Usable blocks in the one pool that all layer groups share.
+        blocks_per_page: Blocks that one page takes, by layer group.
+        max_job_pages: The most pages that a running job uses at once, by layer group. For a sliding window, this
+            covers the window, or `MIN_WINDOW_TOKENS` if that is more, and the steps in flight.
+    """
+
+    model: ModelDescription
+    block_size: int
+    total_blocks: int
+    blocks_per_page: Mapping[str, int]
+    max_job_pages: Mapping[str, int]
+    max_model_len: int
+    vocab_size: int
+    max_num_seqs: int
+    max_num_batched_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class StartFailed:
+    """vLLM could not start. `message` is written for the operator."""
+
+    message: str
+
+
+class StartError(Exception):
+    """Raised in the host or a rank to refuse a configuration. Its text becomes `StartFailed.message`."""
+
+
+def slot_bytes(layout: Layout) -> int:
+    """Return the size of one staging slot."""
+    return SLOT_TOKENS * sum(group.bytes_per_token for group in layout.groups)
+
+
+def staging_offset(layout: Layout, slot: int, group: str) -> int:
+    """Return the byte offset of a layer group in the staging memory.
+
+    The group is an array `[layers, 2, SLOT_TOKENS, kv_heads, head_dim]` there, keys before values. A copy of n tokens
+    uses the first n rows of the token axis.
+    """
+    earlier = layout.groups[: layout.groups.index(layout.group(group))]
+    return slot * slot_bytes(layout) + SLOT_TOKENS * sum(other.bytes_per_token for other in earlier)
+
+
+# --- Commands ---
+
+
+@dataclass(frozen=True, slots=True)
+class Pin:
+    """Keep pages from being evicted until the holder's `Release`. Pages that are already gone are skipped."""
+
+    holder: int
+    pages: PageKeys
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Copy consecutive pages from a staging slot into the prefix cache and pin them. It loads all groups or none."""
+
+    holder: int
+    slot: int
+    pages: PageKeys
+
+
+@dataclass(frozen=True, slots=True)
+class Capture:
+    """Copy consecutive pages into a staging slot, omitting any group that lacks one of them.
+
+    The pages are pinned during the copy. They need no reservation: a job that needs their blocks waits for the copy.
+    """
+
+    slot: int
+    pages: PageKeys
+
+
+@dataclass(frozen=True, slots=True)
+class Submit:
+    """Run a job from the longest cached prefix. The fields after `root` are those of `GenerationRequest`.
+
+    The job's full-attention pages stay pinned until its `Release`, so other reservations may count on sharing them.
+    Sliding-window pages that were pinned for it are unpinned when it starts, and vLLM frees them as the window moves.
+
+    Attributes:
+        root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
+    """
+
+    job: int
+    root: bytes = field(repr=False)
+    tokens: tuple[int, ...] = field(repr=False)
+    output_start: int
+    max_new_tokens: int
+    sampling: Sampling = field(default=Sampling(), repr=False)
+    stop_token_ids: tuple[int, ...] = ()
+    choice_index: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel:
+    """Stop a job. An unknown or ended job is ignored."""
+
+    job: int
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Unpin a holder's pages. They stay in the prefix cache until vLLM needs their blocks."""
+
+    holder: int
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """Ask the thread that runs the steps for a `Pong`. With `clear_cache`, it first evicts every unused page."""
+
+    clear_cache: bool = False
+
+
+Command = Pin | Load | Capture | Submit | Cancel | Release | Ping
+
+
+# --- Events ---
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """The job's first step was scheduled, and computes from position `cached_tokens`."""
+
+    job: int
+    cached_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Prefilled:
+    """A step has computed `rows` of the job's input, up to position `end`. The last one precedes the first `Output`."""
+
+    job: int
+    end: int
+    rows: int
+
+
+@dataclass(frozen=True)  # With slots, pickling would run Python code for every token.
+class Output:
+    """One step's tokens, including a stop token. The KV cache of all tokens before the last one is now written."""
+
+    job: int
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """A job's last event, sent when no step in flight includes it. The fields are those of `JobEnded`."""
+
+    job: int
+    finish_reason: FinishReason = FinishReason.UNSPECIFIED
+    error: str = ""
+    cancelled: bool = False
+    invalid: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Copied:
+    """A `Load` or `Capture` is done with its slot. `groups` names the layer groups copied, and is empty on failure."""
+
+    slot: int
+    groups: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Released:
+    """The holder no longer occupies any block."""
+
+    holder: int
+
+
+@dataclass(frozen=True, slots=True)
+class Stepped:
+    """The cost of one step. `ms` excludes the time for which it waited behind the previous step."""
+
+    ms: float
+    prefill_rows: int
+    decode_rows: int
+
+
+@dataclass(frozen=True, slots=True)
+class Pong:
+    """The answer to a `Ping`."""
+
+
+Event = Started | Prefilled | Output | Ended | Copied | Released | Stepped | Pong
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """Everything that one step or command caused. Apply `cached` and `evicted` before `events`.
+
+    Attributes:
+        cached: Pages that are now written and in the prefix cache. Some may have been reported before.
+        evicted: Pages that are not in the prefix cache any more. Some may never have been reported as cached.
+        free_blocks: Blocks that no job, pin or copy uses, whether or not they hold cached pages.
+        preemptions: Requests that vLLM has preempted since it started. Admission should keep this at zero.
+        prefilled_rows: Input tokens that vLLM has computed since it started.
+    """
+
+    events: tuple[Event, ...]
+    cached: PageKeys
+    evicted: PageKeys
+    free_blocks: int
+    preemptions: int
+    prefilled_rows: int
+
+
+# --- Framing ---
+
+
+def encode(message: object) -> bytes:
+    """Return a message with its `HEADER`."""
+    body = pickle.dumps(message, protocol=5)  # The two sides may run different versions of Python.
+    return HEADER.pack(len(body)) + body
+
+
+def decode(body: bytes) -> Any:
+    """Return the message that followed a `HEADER`."""
+    return pickle.loads(body)  # noqa: S301 - see the module docstring
+
+
+def read_message(stream: BinaryIO) -> Any:
+    """Wait for the next message on a buffered stream.
+
+    Raises:
+        EOFError: If the other side has closed the connection.
+    """
+    (size,) = HEADER.unpack(_read_exactly(stream, HEADER.size))
+    return decode(_read_exactly(stream, size))
+
+
+def _read_exactly(stream: BinaryIO, size: int) -> bytes:
+    data = stream.read(size)
+    if len(data) < size:
+        raise EOFError("the connection was closed")
+    return data
+
+
+class Channel:
+    """Blocking messages on a socket. One thread may send while another receives."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self._reader = connection.makefile("rb")
+
+    def send(self, message: object) -> None:
+        self.socket.sendall(encode(message))
+
+    def receive(self) -> Any:
+        """Wait for the next message, or raise `EOFError` if the other side has closed the connection."""
+        return read_message(self._reader)

@@ -1,0 +1,158 @@
+"""Translate jobs into vLLM's requests, and its outputs into events.
+
+Requests go straight to the engine core. That skips vLLM's front end, which would add the model's EOS tokens and
+sampling defaults a second time. It also skips most of vLLM's checks, and a bad value raises in the middle of a step and
+ends every job, so everything is checked here.
+
+A resumed job enters vLLM like a preempted request, with its earlier output in place as output. Penalties and
+`min_tokens` therefore count that output, and random draws depend only on the seed, the choice and the position.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
+from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
+from segue_worker.engines.vllm.host import internals
+from segue_worker.engines.vllm.host.masks import JobMasks
+from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
+
+ENGINE_ARGUMENTS: Mapping[str, Any] = {
+    "logprobs_mode": "raw_logprobs",
+    "kv_sharing_fast_prefill": False,  # It makes prompt logprobs wrong.
+    "watermark_config": None,  # Only vLLM's front end turns it on for a request.
+    # Ingress applies the model's sampling defaults, so these two could have no effect.
+    "generation_config": "vllm",
+    "override_generation_config": {},
+}
+
+_MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
+_MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
+
+
+class Translator:
+    """Converts between the protocol and one started engine core."""
+
+    def __init__(self, config: Any, core: Any) -> None:
+        model = config.model_config
+        self._vocab: int = model.get_vocab_size()
+        self._max_context: int = model.max_model_len
+        self._tokenizer = load_grammar_tokenizer(Path(model.model), internals.eos_token_ids(config))
+        # With a thread per lane, one slow grammar does not delay the masks of other jobs.
+        self._grammar_threads = ThreadPoolExecutor(config.scheduler_config.max_num_seqs, thread_name_prefix="grammar")
+        internals.prepare_sampling(config, core)
+
+    def request(self, submit: Submit) -> internals.JobRequest:
+        """Return vLLM's request for a job, and start compiling its grammar.
+
+        Raises:
+            ValueError: If the job is invalid.
+        """
+        request = GenerationRequest(
+            request_id=str(submit.job),
+            model="",
+            tokens=submit.tokens,
+            output_start=submit.output_start,
+            max_new_tokens=submit.max_new_tokens,
+            sampling=submit.sampling,
+            stop_token_ids=tuple(token for token in submit.stop_token_ids if token < self._vocab),
+            choice_index=submit.choice_index,
+        )
+        self._validate(request)
+        return internals.JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
+
+    def output(self, submit: Submit, output: Any) -> Output:
+        """Convert an `EngineCoreOutput` that has tokens."""
+        tokens, scores, prompt_scores = internals.read_output(output)
+        logprobs: tuple[TokenLogprobs, ...] = ()
+        prompt_logprobs = NO_PROMPT_LOGPROBS
+        if scores is not None:
+            rows = zip(*(part.tolist() for part in _split(scores, submit.sampling.logprobs)), strict=True)
+            logprobs = tuple(TokenLogprobs(chosen, tuple(ids), tuple(top)) for chosen, ids, top in rows)
+        if prompt_scores is not None:
+            parts = _split(prompt_scores, submit.sampling.prompt_logprobs)
+            prompt_logprobs = PromptLogprobs(*(tuple(part.ravel().tolist()) for part in parts))
+        return Output(submit.job, tuple(tokens), logprobs, prompt_logprobs)
+
+    def ended(self, submit: Submit, request: internals.JobRequest) -> Ended:
+        """Return the last event of a job that vLLM has finished."""
+        if request.finish_reason is not None:
+            return Ended(submit.job, request.finish_reason)
+        error = request.masks.error if request.masks else None
+        return Ended(submit.job, error=str(error or "vLLM failed the job"), invalid=isinstance(error, InvalidJobError))
+
+    def _validate(self, request: GenerationRequest) -> None:
+        length, sampling = len(request.tokens), request.sampling
+        if not 0 < request.output_start <= length:
+            raise InvalidJobError(f"output_start={request.output_start} must be between 1 and the {length} tokens")
+        if not 0 < request.max_new_tokens <= self._max_context - length:
+            raise InvalidJobError(
+                f"max_new_tokens={request.max_new_tokens} must be positive and, with {length} prompt tokens, "
+                f"fit the context of {self._max_context}"
+            )
+        for token in (min(request.tokens), max(request.tokens)):
+            if not 0 <= token < self._vocab:
+                raise InvalidJobError(f"token id {token} is outside the vocabulary of {self._vocab}")
+        validate_sampling(sampling, self._vocab)
+        validate_prompt_logprobs(request)
+        if sampling.grammar:
+            validate_grammar(request, self._tokenizer)
+        if (count := len(sampling.logit_bias)) > (limit := internals.MAX_NUM_LOGIT_BIAS_TOKENS):
+            raise InvalidJobError(f"logit_bias has {count} entries; use at most {limit}")
+        if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := internals.MAX_NUM_STOP_TOKEN_IDS):
+            raise InvalidJobError(f"there are {count} stop tokens, including EOS; with min_tokens, use at most {limit}")
+
+    def _masks(self, request: GenerationRequest) -> JobMasks | None:
+        if not request.sampling.grammar or self._tokenizer is None:
+            return None
+        return JobMasks(Grammar(request, self._tokenizer, self._vocab, self._grammar_threads), request.stop_token_ids)
+
+
+def _sampling_parameters(request: GenerationRequest, vocab: int) -> dict[str, Any]:
+    """Return the arguments of vLLM's `SamplingParams`, whose token counts include the output of earlier attempts."""
+    sampling = request.sampling
+    max_tokens = len(request.tokens) - request.output_start + request.max_new_tokens
+    greedy = sampling.temperature < _MIN_TEMPERATURE / 2
+    return {
+        "temperature": 0.0 if greedy else max(sampling.temperature, _MIN_TEMPERATURE),
+        "top_p": sampling.top_p or 1.0,
+        "top_k": sampling.top_k if sampling.top_k < vocab else 0,
+        "min_p": sampling.min_p,
+        "repetition_penalty": sampling.repetition_penalty or 1.0,
+        "presence_penalty": sampling.presence_penalty,
+        "frequency_penalty": sampling.frequency_penalty,
+        "logit_bias": {token: min(max(bias, -_MAX_BIAS), _MAX_BIAS) for token, bias in sampling.logit_bias} or None,
+        "seed": _choice_seed(sampling.seed, request.choice_index),
+        "max_tokens": max_tokens,
+        "min_tokens": min(sampling.min_tokens, max_tokens),  # A slice may end before the minimum.
+        "stop_token_ids": list(request.stop_token_ids),
+        "logprobs": sampling.logprobs - 1 if sampling.logprobs else None,
+        "prompt_logprobs": sampling.prompt_logprobs - 1 if request.scores_prompt else None,
+    }
+
+
+def _choice_seed(seed: int, choice_index: int) -> int:
+    """Return a 63-bit seed, because vLLM's are signed and -1 means none. A sum would make adjacent seeds overlap."""
+    digest = hashlib.sha256(struct.pack("<QQ", seed, choice_index)).digest()
+    return int.from_bytes(digest[:8], "little") >> 1
+
+
+def _split(scores: Any, width: int) -> tuple[npt.NDArray[Any], ...]:
+    """Return the tokens' own logprobs `[rows]`, and their alternatives' ids and logprobs `[rows, width - 1]`.
+
+    `scores` starts with vLLM's arrays of ids and logprobs, which are as wide as the widest request in the batch.
+    """
+    ids, values = (np.asarray(array)[:, :width] for array in scores[:2])
+    values = np.fmax(values, MIN_LOGPROB)
+    return values[:, 0], ids[:, 1:], values[:, 1:]

@@ -1,0 +1,270 @@
+"""Starts vLLM, runs its steps and the worker's commands, and reports what they did.
+
+    thread     work
+    steps      adds and cancels jobs, and runs vLLM's steps; it sleeps while there is no job
+    commands   reads the worker's socket, prepares jobs, pins pages and starts copies
+    copies     finishes each copy when every rank has answered
+
+One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import sys
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from segue_worker.engines.vllm.host import internals, protocol
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.connector import Ranks
+from segue_worker.engines.vllm.host.model import check_model
+from segue_worker.engines.vllm.host.pages import Copy, PageCache
+from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
+
+_BLOCKED_RETRY_S = 0.002  # The pause between steps while every job waits for its grammar or for blocks.
+
+
+@dataclass(slots=True, eq=False)
+class _Job:
+    submit: protocol.Submit
+    request: Any
+    started: bool = False
+    cancelled: bool = False
+    prefilled: bool = False
+    steps_in_flight: int = 0
+
+
+@dataclass(slots=True)
+class _Step:
+    """A scheduled step, and the blocks that are full once it has run."""
+
+    rows: Sequence[internals.Rows]
+    scheduled_at: float
+    filled_blocks: list[int] = field(default_factory=list)
+
+
+def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
+    required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": ranks.transfer_config}
+    given = internals.parse_arguments(start.arguments)
+    check_arguments(given, required)
+    config = internals.create_config(given | required)
+    check_model(internals.model_facts(config))
+    internals.prepare_process(config)
+    _start_thread(internals.watch_ranks)
+    core = internals.Core(config)
+    if protocol.SLOT_TOKENS % core.page_size:
+        raise protocol.StartError(
+            f"vLLM's block size of {core.page_size} does not divide a chunk of {protocol.SLOT_TOKENS} tokens: "
+            "set --page-size to a smaller power of two"
+        )
+    return core
+
+
+class Server:
+    """Serves one worker. The constructor loads the model and sends `Ready`."""
+
+    def __init__(self, worker: protocol.Channel, start: protocol.Start, staging_fd: int, directory: Path) -> None:
+        self._worker = worker
+        self._ranks = Ranks(directory)
+        self._core = core = _start_core(start, self._ranks)
+        model = self._ranks.attach(core.rank_count, staging_fd, start.staging_slots)
+        self._translator = Translator(core.config, core.engine)
+        self._pages = PageCache(core.pool, model.cache_groups)
+        self._lock = threading.Lock()
+        # The worker's admission bounds this queue.
+        self._inbox: queue.SimpleQueue[_Job | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
+        self._jobs: dict[int, _Job] = {}
+        self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
+        self._releasing: list[int] = []
+        self._steps: deque[_Step] = deque()
+        self._last_step_end = 0.0
+        self._events: list[protocol.Event] = []
+        self._prefilled_rows = 0
+        core.observe_steps(self._lock, self._on_scheduled, self._on_preempted, self._on_step_done)
+        core.pool.observe_evictions(self._pages.on_evicting)
+        core.connector.has_pending_block_frees = self._pages.is_copying
+        worker.send(core.describe(model))
+
+    def run(self) -> None:
+        """Serve until any thread fails, and then exit the process."""
+        _start_thread(self._read_commands)
+        _start_thread(self._finish_copies)
+        _run_or_exit(self._run_steps)  # The device was set up on this thread.
+
+    # --- The commands and copies threads ---
+
+    def _read_commands(self) -> None:
+        while True:
+            match command := self._worker.receive():
+                case protocol.Submit():
+                    self._submit(command)
+                case protocol.Cancel() | protocol.Ping():
+                    self._inbox.put(command)
+                case _:
+                    with self._lock:
+                        copy = self._apply(command)
+                        self._report()
+                    if copy is not None:
+                        self._ranks.start_copy(copy)
+
+    def _submit(self, submit: protocol.Submit) -> None:
+        try:
+            job = _Job(submit, self._translator.request(submit))
+        except ValueError as error:
+            with self._lock:
+                self._events.append(protocol.Ended(submit.job, error=str(error), invalid=True))
+                self._report()
+            return
+        self._core.pool.use_page_keys(job.request, submit.root)
+        with self._lock:
+            self._jobs[submit.job] = job
+        self._inbox.put(job)
+
+    def _apply(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> Copy | None:
+        match command:
+            case protocol.Pin():
+                self._pages.pin(command)
+                return None
+            case protocol.Release():
+                self._releasing.append(command.holder)
+                return None
+            case protocol.Load():
+                copy = self._pages.begin_load(command, self._core.spare_blocks())
+            case protocol.Capture():
+                copy = self._pages.begin_capture(command)
+        if copy is None:
+            self._events.append(protocol.Copied(command.slot, ()))
+        return copy
+
+    def _finish_copies(self) -> None:
+        while True:
+            succeeded = self._ranks.wait_for_copy()
+            with self._lock:
+                self._events.append(self._pages.finish_copy(succeeded=succeeded))
+                self._report()
+
+    # --- The steps thread ---
+
+    def _run_steps(self) -> None:
+        while True:
+            while not (self._core.has_work() and self._inbox.empty()):
+                item = self._inbox.get()
+                with self._lock:
+                    self._between_steps(item)
+                    self._report()
+            if not self._core.step() and self._core.has_work():
+                time.sleep(_BLOCKED_RETRY_S)
+
+    def _between_steps(self, item: _Job | protocol.Cancel | protocol.Ping) -> None:
+        match item:
+            case _Job():
+                self._core.add(item.request)
+            case protocol.Cancel():
+                if self._core.abort(item.job):
+                    self._jobs[item.job].cancelled = True
+                    self._ending.append(self._jobs[item.job])
+            case protocol.Ping():
+                if item.clear_cache:
+                    self._core.pool.evict_unused(range(self._core.pool.size))
+                self._events.append(protocol.Pong())
+
+    def _on_scheduled(self, rows: Sequence[internals.Rows]) -> None:
+        step = _Step(rows, time.monotonic())
+        self._steps.append(step)
+        page = self._core.page_size
+        for job_id, start, end in rows:
+            job = self._jobs[job_id]
+            job.steps_in_flight += 1
+            if not job.started:
+                job.started = True
+                self._events.append(protocol.Started(job_id, start))
+                self._pages.release(job_id)  # vLLM now holds the prefix that it reuses.
+                self._pages.hold(job_id, self._core.blocks(job_id, range(start // page), windowed=False))
+            if filled := range(start // page, end // page):
+                self._pages.hold(job_id, self._core.blocks(job_id, filled, windowed=False))
+                step.filled_blocks += self._core.blocks(job_id, filled, windowed=True)
+        self._report()
+
+    def _on_preempted(self, job_id: int) -> None:
+        self._pages.release(job_id)  # Otherwise the preemption would free nothing.
+
+    def _on_step_done(self, outputs: Sequence[internals.StepOutput]) -> None:
+        step = self._steps.popleft()
+        for block in step.filled_blocks:
+            self._pages.on_written(block)
+        if step.rows:
+            self._count_rows(step)
+        for output in outputs:
+            job = self._jobs[output.job]
+            if output.has_tokens:
+                self._events.append(self._translator.output(job.submit, output.raw))
+            if output.finished:
+                self._ending.append(job)
+        self._report()
+
+    def _count_rows(self, step: _Step) -> None:
+        prefill_rows = decode_rows = 0
+        for job_id, start, end in step.rows:
+            job = self._jobs[job_id]
+            job.steps_in_flight -= 1
+            if job.prefilled:
+                decode_rows += end - start
+            else:
+                prefill_rows += end - start
+                job.prefilled = end >= len(job.submit.tokens)
+                self._events.append(protocol.Prefilled(job_id, end, end - start))
+        self._prefilled_rows += prefill_rows
+        began, self._last_step_end = max(step.scheduled_at, self._last_step_end), time.monotonic()
+        self._events.append(protocol.Stepped((self._last_step_end - began) * 1e3, prefill_rows, decode_rows))
+
+    # --- Reporting, on any thread ---
+
+    def _report(self) -> None:
+        """Send the events so far, with the jobs and holders that are now done. The lock keeps updates in order."""
+        self._end_jobs()
+        self._release_holders()
+        if not self._events:
+            return
+        events, self._events = tuple(self._events), []
+        cached, evicted = self._pages.take_changes()
+        free_blocks, preemptions = self._core.pool.free_blocks, self._core.preemptions
+        self._worker.send(protocol.Update(events, cached, evicted, free_blocks, preemptions, self._prefilled_rows))
+
+    def _end_jobs(self) -> None:
+        for job in [job for job in self._ending if not job.steps_in_flight]:
+            self._ending.remove(job)
+            del self._jobs[job.submit.job]
+            if job.cancelled:
+                self._events.append(protocol.Ended(job.submit.job, cancelled=True))
+            else:
+                self._events.append(self._translator.ended(job.submit, job.request))
+
+    def _release_holders(self) -> None:
+        for holder in list(self._releasing):
+            if holder not in self._jobs and not self._pages.is_loading(holder):
+                self._releasing.remove(holder)
+                self._pages.release(holder)
+                self._events.append(protocol.Released(holder))
+
+
+def _start_thread(loop: Callable[[], None]) -> None:
+    threading.Thread(target=_run_or_exit, args=(loop,), name=loop.__name__, daemon=True).start()
+
+
+def _run_or_exit(loop: Callable[[], None]) -> None:
+    try:
+        loop()
+    except EOFError:
+        sys.stderr.write("vLLM host: the worker or a rank has closed its connection\n")
+    except Exception:
+        traceback.print_exc()
+    finally:
+        os._exit(1)  # The guardian ends the ranks.

@@ -1,0 +1,29 @@
+"""Compute the fingerprint of a model that vLLM serves, from its weights and the host's description of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from segue.continuation.fingerprint import Variant, fingerprint
+from segue.continuation.layout import Layout
+from segue_worker.engines.vllm.host.protocol import ModelDescription
+from segue_worker.models.content import weights_identity
+
+
+@dataclass(frozen=True, slots=True)
+class ModelIdentity:
+    """A fingerprint, and those of its inputs that the catalog records."""
+
+    weights: str
+    layout: Layout
+    variant: Variant
+    fingerprint: str
+
+
+def identify(folder: Path, model: ModelDescription) -> ModelIdentity:
+    """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
+    weights = weights_identity(folder)
+    return ModelIdentity(
+        weights, model.layout, model.variant, fingerprint(weights, model.architecture, model.layout, model.variant)
+    )

@@ -1,0 +1,122 @@
+"""The state of one request between its reservation and its release."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from segue.continuation.chain import CHUNK_TOKENS, chunks_after
+from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue.paging.admission import common_chunks
+from segue_worker.engines.base import JobEnded
+from segue_worker.engines.vllm.host import protocol
+
+
+class Stage(Enum):
+    """The stages of a job, in order. It may skip any of them."""
+
+    RESERVED = auto()
+    RESTORING = auto()
+    FOLLOWING = auto()  # Submitted, but held back while another job restores its prefix.
+    QUEUED = auto()
+    PREFILLING = auto()
+    DECODING = auto()
+    RELEASING = auto()  # Waiting for the host to confirm that it has freed the job's blocks.
+    ENDED = auto()
+
+
+@dataclass(slots=True, eq=False)
+class Job:
+    """An admitted request.
+
+    Attributes:
+        id: Its name in the host protocol.
+        root_hash: The parent of its first chunk hash.
+        root_key: The parent of its first page key.
+        page_size: Tokens per page.
+        tokens: The input and the output so far.
+        keys: The key of each full page of `tokens`.
+        chunk_hashes: The hash of each full chunk of the input.
+        computed: Tokens whose KV cache is on the device.
+        start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
+        indexed_pages: Pages that the prefix index has seen.
+        loaded: Indices of the restored pages, by layer group name.
+        known_to_host: Whether the host was sent anything for which it might hold blocks.
+        tokens_ahead: Tokens of earlier prompts in its prefill steps.
+        follow_timer: Ends the FOLLOWING stage.
+        result: Its last event, while that waits for the end of the RELEASING stage.
+    """
+
+    id: int
+    assignment: AssignmentId
+    request: GenerationRequest = field(repr=False)
+    root_hash: str
+    root_key: bytes
+    page_size: int
+    tokens: list[int] = field(default_factory=list, repr=False)
+    keys: list[bytes] = field(default_factory=list)
+    chunk_hashes: list[str] = field(init=False)
+
+    stage: Stage = Stage.RESERVED
+    computed: int = 0
+    start: int = 0
+    indexed_pages: int = 0
+    loaded: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
+    known_to_host: bool = False
+    tokens_ahead: int = 0
+    follow_timer: asyncio.TimerHandle | None = None
+    result: JobEnded | None = None
+
+    def __post_init__(self) -> None:
+        self.chunk_hashes = [chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens)]
+        self.append(self.request.tokens)
+
+    @property
+    def generated(self) -> int:
+        return len(self.tokens) - len(self.request.tokens)
+
+    @property
+    def reusable_tokens(self) -> int:
+        """The longest prefix that need not be computed. The last input token always is, for its logits."""
+        return 0 if self.request.scores_prompt else self.page_start(len(self.request.tokens) - 1)
+
+    @property
+    def active(self) -> bool:
+        return self.stage not in (Stage.RELEASING, Stage.ENDED)
+
+    def advance(self, stage: Stage) -> None:
+        self.stage = stage
+        if self.follow_timer:
+            self.follow_timer.cancel()
+
+    def append(self, tokens: tuple[int, ...]) -> None:
+        self.tokens += tokens
+        unkeyed = self.tokens[len(self.keys) * self.page_size :]
+        self.keys += protocol.page_keys(self.keys[-1] if self.keys else self.root_key, unkeyed, self.page_size)
+
+    def page_start(self, position: int) -> int:
+        """Round a position down to a page boundary."""
+        return position // self.page_size * self.page_size
+
+    def keys_between(self, start: int, end: int) -> list[bytes]:
+        """Return the keys of the pages that end after position `start` and no later than `end`."""
+        return self.keys[start // self.page_size : end // self.page_size]
+
+    def tokens_shared_with(self, other: Job) -> int:
+        """Return the length of the reusable prefix that lies in chunks which both inputs have."""
+        return min(common_chunks(self.chunk_hashes, other.chunk_hashes) * CHUNK_TOKENS, self.reusable_tokens)
+
+    def submit_command(self) -> protocol.Submit:
+        request = self.request
+        return protocol.Submit(
+            self.id,
+            self.root_key,
+            request.tokens,
+            request.output_start,
+            request.max_new_tokens,
+            request.sampling,
+            request.stop_token_ids,
+            request.choice_index,
+        )

@@ -1,0 +1,146 @@
+"""Count the blocks that admitted requests can occupy, so that vLLM never has to preempt one. This module does no I/O.
+
+vLLM starts a request when its prompt fits, and preempts it if the output does not. The ledger therefore reserves each
+request's worst case. A *page* is one block size of tokens in one layer group, and takes one or more blocks of the pool
+that all groups share.
+
+- Full attention needs a page for every position. A page that is known to be the prefix cache's copy is *shared*, and
+  counts once however many requests use it. A page that a request has yet to compute or load counts for that request,
+  even if another has the same tokens, because vLLM can end up with both copies.
+- A sliding window needs its own length plus the steps in flight. A cached window that is pinned for a waiting request
+  counts in addition, since the request may start from a later one. Windows move, so they are never shared.
+
+Loads fill pages that are already reserved. The engine calls `release` only when the host has confirmed that the
+request's job, loads and pins are gone.
+
+vLLM may evict a cached page just before its pin arrives. The ledger then counts too little until that request starts.
+The host covers this case by delaying any job whose worst case does not fit.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from segue.controller.protocol import DeclineReason, Pages
+from segue_worker.engines.base import AdmissionError
+from segue_worker.engines.vllm.host.protocol import MIN_WINDOW_TOKENS, Ready
+
+_DECODE_TOKENS_IN_FLIGHT = 2  # vLLM schedules a step while the previous one runs.
+
+
+@dataclass(slots=True)
+class _Account:
+    pages: int
+    window_blocks: int
+    shared: list[bytes] = field(default_factory=list)
+
+
+class BlockLedger:
+    """Reservations of vLLM's blocks, by job id."""
+
+    def __init__(self, ready: Ready) -> None:
+        self._ready = ready
+        groups = ready.model.layout.groups
+        self._windows = {group.name: group.window for group in groups if group.window}
+        self._full_blocks = sum(ready.blocks_per_page[group.name] for group in groups if not group.window)
+        self._accounts: dict[int, _Account] = {}
+        self._sharers: Counter[bytes] = Counter()
+        self._private_blocks = 0
+
+    @property
+    def available(self) -> int:
+        """Blocks that no reservation covers."""
+        return self._ready.total_blocks - self._private_blocks - len(self._sharers) * self._full_blocks
+
+    def max_sequence_tokens(self) -> int:
+        """Return the length of the longest sequence that always fits an empty ledger."""
+
+        def too_long(pages: int) -> bool:
+            return pages * self._full_blocks + self._window_blocks(pages, pages) > self._ready.total_blocks
+
+        return bisect_left(range(1, self.pages(0).total + 1), True, key=too_long) * self._ready.block_size
+
+    def reserve(self, job: int, tokens: int, cached: Sequence[bytes]) -> None:
+        """Reserve a sequence of up to `tokens` tokens, whose first pages are cached under the keys `cached`.
+
+        Raises:
+            AdmissionError: If it does not fit. Nothing changes in that case.
+        """
+        pages = self._num_pages(tokens)
+        account = _Account(pages, self._window_blocks(pages, len(cached)))
+        blocks = pages * self._full_blocks + account.window_blocks
+        needed = blocks - sum(key in self._sharers for key in cached) * self._full_blocks
+        if needed > self.available:
+            raise AdmissionError(
+                DeclineReason.INSUFFICIENT_PAGES,
+                f"the request needs {needed} KV cache blocks, and {max(0, self.available)} are available",
+            )
+        self._accounts[job] = account
+        self._private_blocks += blocks
+        self.share(job, cached)
+
+    def start(self, job: int, cached: Sequence[bytes]) -> None:
+        """Record the cached pages from which a job has really started."""
+        self._unshare(self._accounts[job])
+        self.share(job, cached)
+
+    def share(self, job: int, keys: Iterable[bytes]) -> None:
+        """Record that more of a job's pages are the prefix cache's copies."""
+        for key in keys:
+            self._accounts[job].shared.append(key)
+            self._sharers[key] += 1
+            self._private_blocks -= self._full_blocks
+
+    def decoded(self, job: int, output_tokens: int) -> None:
+        """Record a job's output length. Once no prefill step can be in flight, its windows need no room for one."""
+        if output_tokens != _DECODE_TOKENS_IN_FLIGHT + 1:
+            return
+        account, blocks = self._accounts[job], 0
+        for name, window in self._windows.items():
+            peak = self._ready.max_job_pages[name]
+            if peak < self._num_pages(self._ready.max_model_len):  # Otherwise vLLM may be keeping every page.
+                peak = min(peak, self._num_pages(max(window, MIN_WINDOW_TOKENS) + _DECODE_TOKENS_IN_FLIGHT) + 1)
+            blocks += min(account.pages, peak) * self._ready.blocks_per_page[name]
+        self._private_blocks += blocks - account.window_blocks
+        account.window_blocks = blocks
+
+    def release(self, job: int) -> None:
+        """End a reservation that no longer occupies any block."""
+        account = self._accounts.pop(job)
+        self._unshare(account)
+        self._private_blocks -= account.pages * self._full_blocks + account.window_blocks
+
+    def pages(self, cached_pages: int) -> Pages:
+        """Express the pool in full-attention pages, which routers convert to tokens, given how many are cached."""
+        unit = self._full_blocks or sum(self._ready.blocks_per_page.values())
+        total, available = self._ready.total_blocks // unit, max(0, self.available) // unit
+        shared = min(len(self._sharers), total - available)
+        evictable = min(available, max(0, cached_pages - shared))
+        return Pages(
+            total,
+            free=available - evictable,
+            reserved=total - available - shared,
+            resident=shared + evictable,
+            evictable=evictable,
+        )
+
+    def _unshare(self, account: _Account) -> None:
+        for key in account.shared:
+            self._sharers[key] -= 1
+            if not self._sharers[key]:
+                del self._sharers[key]
+        self._private_blocks += len(account.shared) * self._full_blocks
+        account.shared.clear()
+
+    def _window_blocks(self, pages: int, cached_pages: int) -> int:
+        blocks = 0
+        for name, window in self._windows.items():
+            pinned = min(cached_pages, self._num_pages(window))
+            blocks += min(pages, pinned + self._ready.max_job_pages[name]) * self._ready.blocks_per_page[name]
+        return blocks
+
+    def _num_pages(self, tokens: int) -> int:
+        return -(-tokens // self._ready.block_size)

@@ -1,0 +1,278 @@
+"""A mirror of vLLM's prefix cache, for admission, heartbeats and checkpoints. This module does no I/O.
+
+The host reports single pages by key, whereas routers and storage name whole prefixes by chunk hash. A tree of the pages
+that jobs have computed or restored connects the two. A prefix is *usable* if the full-attention groups have all of its
+pages and each sliding-window group has its last window. Usable prefixes are advertised to routers.
+
+Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
+sliding windows, a page stays until neither it nor a descendant is cached.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict, deque
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+
+from segue.continuation.chain import CHUNK_TOKENS, node_hash
+from segue.continuation.tenancy import owner
+from segue.controller.protocol import AssignmentId, Resident, Tier
+from segue.paging.prefix_cache import MAX_ADVERTISED_PAGES, PrefixJournal
+from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
+from segue_worker.engines.vllm.host.protocol import PageKeys
+from segue_worker.engines.vllm.job import Job
+
+_MAX_ADVERTISED_CHUNKS = 12_288  # Together with the pages, a snapshot must fit a 4 MiB frame.
+# Prompts usually diverge this close to their start or end. Between those, only whole chunks are hashed and advertised.
+_PROMPT_EDGE_TOKENS = 1_024
+_MAX_EVICTED_RANGES = 4_096
+_ROUTE = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Page:
+    """One page of tokens, and the chunk or tail that ends with it.
+
+    Attributes:
+        previous_chunk: The hash of the preceding full chunk, or the root hash.
+        hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
+        announced: Whether the chunk or tail was offered for checkpointing, or came from storage.
+        pending: Its checkpoint, until that is settled.
+        may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
+    """
+
+    key: bytes
+    parent: _Page | None
+    tokens: array[int]
+    end: int
+    previous_chunk: str
+    hash: str = ""
+    children: dict[bytes, _Page] = field(default_factory=dict)
+    announced: bool = False
+    pending: CheckpointRange | None = None
+    may_backfill: bool = True
+
+    @property
+    def ends_chunk(self) -> bool:
+        return self.end % CHUNK_TOKENS == 0
+
+    def chunk_pages(self) -> list[_Page]:
+        """Return the pages of the chunk or tail that ends here, in order."""
+        pages = [self]
+        while (parent := pages[-1].parent) and not parent.ends_chunk:
+            pages.append(parent)
+        return pages[::-1]
+
+    def chunk_tokens(self) -> tuple[int, ...]:
+        return tuple(chain.from_iterable(page.tokens for page in self.chunk_pages()))
+
+    def subtree(self, within: Container[bytes], max_end: float = float("inf")) -> Iterator[_Page]:
+        """Yield this page and its descendants up to `max_end`, following only the keys that are `within` a set."""
+        stack = [self]
+        while stack:
+            page = stack.pop()
+            yield page
+            if page.end < max_end:
+                stack += (child for key, child in page.children.items() if key in within)
+
+
+class PrefixIndex:
+    """The cached prefixes of one engine. Only `keys_of` may be called off the event loop.
+
+    Attributes:
+        evicted_pages: Pages that vLLM has evicted, over all layer groups.
+    """
+
+    def __init__(self, info: EngineInfo) -> None:
+        self.evicted_pages = 0
+        self._fingerprint = info.model.fingerprint
+        self._page_size = info.page_size
+        # The window of each layer group in pages, or 0 for full attention.
+        self._windows = {group.name: -(-(group.window or 0) // info.page_size) for group in info.layout.groups}
+        self._cached: dict[str, set[bytes]] = {name: set() for name in self._windows}
+        self._full_groups = [name for name, window in self._windows.items() if not window]
+        self._by_key: dict[bytes, _Page] = {}
+        self._by_hash: dict[str, _Page] = {}
+        self._journal = PrefixJournal()
+        # Advertised hashes, least recently used first.
+        self._advertised_chunks: OrderedDict[str, None] = OrderedDict()
+        self._advertised_tails: OrderedDict[str, None] = OrderedDict()
+        self._evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
+
+    def __len__(self) -> int:
+        return len(self._by_key)
+
+    # --- Lookup ---
+
+    def cached_tokens(self, keys: Sequence[bytes]) -> int:
+        """Return the length of the longest usable prefix of the sequence with these page keys."""
+        usable = (index + 1 for index, is_usable in self._scan(keys, 0, len(keys)) if is_usable)
+        return max(usable, default=0) * self._page_size
+
+    def has_chunk(self, chunk_hash: str) -> bool:
+        return chunk_hash in self._advertised_chunks
+
+    def changes_since(self, version: int | None) -> ResidencyUpdate:
+        changes = self._journal.changes_since(version)
+        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
+        return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
+
+    def _scan(self, keys: Sequence[bytes], first: int, stop: int) -> Iterator[tuple[int, bool]]:
+        """Yield each page index in [first, stop), and whether its prefix is usable, up to a full-attention gap."""
+        usable_from = 0
+        for index in range(max(0, first - max(self._windows.values())), stop):
+            for name, window in self._windows.items():
+                if keys[index] not in self._cached[name]:
+                    if not window:
+                        return
+                    usable_from = max(usable_from, index + window)
+            if index >= first:
+                yield index, index >= usable_from
+
+    # --- Updates ---
+
+    def apply(self, cached: PageKeys, evicted: PageKeys) -> set[bytes]:
+        """Apply the host's report, and return the keys of the pages that are new in every full-attention group."""
+        new = [set(cached.get(name, ())) - self._cached[name] for name in self._full_groups]
+        for name, keys in cached.items():
+            self._cached[name].update(keys)
+        for name, keys in evicted.items():
+            gone = [key for key in keys if key in self._cached[name]]
+            self._cached[name].difference_update(gone)
+            for key in gone:
+                self._evict(name, key)
+        return set.intersection(*new) if new else set()
+
+    def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
+        """Index the pages that a job has gained, and return the full chunks among them that need a checkpoint."""
+        first, stop = job.indexed_pages, job.computed // self._page_size
+        if first >= stop:
+            return []
+        while first and job.keys[first - 1] not in self._by_key:
+            first -= 1
+        ranges = []
+        middle = range(_PROMPT_EDGE_TOKENS, job.request.output_start - _PROMPT_EDGE_TOKENS)
+        for index, is_usable in self._scan(job.keys, first, stop):
+            page = self._by_key.get(job.keys[index]) or self._add(job, index)
+            page.may_backfill, job.indexed_pages = True, index + 1
+            if is_usable and (page.ends_chunk or page.end not in middle):
+                self._advertise(page)
+            if restored:
+                page.announced |= page.ends_chunk or page.end == job.computed
+            elif page.ends_chunk and not page.announced:
+                ranges.append(self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt)))
+        return ranges
+
+    def _add(self, job: Job, index: int) -> _Page:
+        start, end = index * self._page_size, (index + 1) * self._page_size
+        parent, previous_chunk = None, job.root_hash
+        if index:
+            parent = self._by_key[job.keys[index - 1]]
+            previous_chunk = parent.hash if parent.ends_chunk else parent.previous_chunk
+        page = _Page(job.keys[index], parent, array("I", job.tokens[start:end]), end, previous_chunk)
+        self._by_key[page.key] = page
+        if parent:
+            parent.children[page.key] = page
+        if page.ends_chunk:
+            self._ensure_hash(page)
+        return page
+
+    def _ensure_hash(self, page: _Page) -> None:
+        if not page.hash:
+            page.hash = node_hash(page.previous_chunk, page.chunk_tokens())
+            self._by_hash[page.hash] = page
+
+    def _evict(self, group: str, key: bytes) -> None:
+        self.evicted_pages += 1
+        page, window = self._by_key.get(key), self._windows[group]
+        if page is None:
+            return
+        if not window:
+            self._remove(page)
+            return
+        # The next missing page has a window of its own to withdraw, which reaches further.
+        for dependent in page.subtree(self._cached[group], page.end + (window - 1) * self._page_size):
+            self._withdraw(dependent)
+        while page and not page.children and not any(page.key in keys for keys in self._cached.values()):
+            self._remove(page)
+            page = page.parent
+
+    def _remove(self, top: _Page) -> None:
+        if top.parent:
+            del top.parent.children[top.key]
+        for page in list(top.subtree(self._by_key)):
+            del self._by_key[page.key]
+            self._by_hash.pop(page.hash, None)
+            page.children.clear()
+            self._withdraw(page)
+            if page.pending:
+                self._evicted_ranges.append(page.pending)
+
+    def _advertise(self, page: _Page) -> None:
+        self._ensure_hash(page)
+        advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
+        advertised[page.hash] = None
+        advertised.move_to_end(page.hash)
+        self._journal.add(_ROUTE, page.hash, page.end, self._fingerprint)
+        if len(advertised) > (_MAX_ADVERTISED_CHUNKS if page.ends_chunk else MAX_ADVERTISED_PAGES):
+            self._journal.remove(_ROUTE, advertised.popitem(last=False)[0])
+
+    def _withdraw(self, page: _Page) -> None:
+        advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
+        if page.hash in advertised:
+            del advertised[page.hash]
+            self._journal.remove(_ROUTE, page.hash)
+
+    # --- Checkpoints: see `KVConnector` ---
+
+    def announce_tail(self, job: Job) -> list[CheckpointRange]:
+        """Return the whole pages after an ended job's last full chunk, unless they need no checkpoint."""
+        page = self._by_key.get(job.keys[job.indexed_pages - 1]) if job.indexed_pages else None
+        if page is None or page.announced:
+            return []
+        return [self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt))]
+
+    def keys_of(self, token_range: CheckpointRange) -> list[bytes]:
+        """Return a range's page keys, or none if it was evicted. It follows only links that never change."""
+        page = self._by_hash.get(token_range.hash)
+        return [part.key for part in page.chunk_pages()] if page else []
+
+    def settle(self, token_range: CheckpointRange) -> None:
+        page = self._by_hash.get(token_range.hash)
+        if page and page.pending == token_range:
+            page.pending = None
+
+    def take_evicted(self) -> list[CheckpointRange]:
+        ranges = sorted(self._evicted_ranges, key=lambda token_range: token_range.start)
+        self._evicted_ranges.clear()
+        return ranges
+
+    def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
+        ranges = []
+        page = self._by_hash.get(failed.hash)
+        while page and page.may_backfill:
+            page.may_backfill = False
+            if page.pending is None:
+                ranges.append(self._announce(page, failed.route, failed.assignment, failed.owner))
+            page = self._by_hash.get(page.previous_chunk)
+        return ranges[::-1]
+
+    def _announce(self, page: _Page, route: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
+        self._ensure_hash(page)
+        tokens = page.chunk_tokens()
+        page.announced = True
+        page.pending = CheckpointRange(
+            route=route,
+            assignment=assignment,
+            fingerprint=self._fingerprint,
+            owner=tenant,
+            parent=page.previous_chunk,
+            hash=page.hash,
+            start=page.end - len(tokens),
+            end=page.end,
+            tail=not page.ends_chunk,
+            tokens=tokens,
+        )
+        return page.pending

@@ -1,0 +1,56 @@
+"""Feed vLLM's steps and queue into the cost model that the native engine also uses. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from segue_worker.engines.costs import Backlog, StepCosts
+from segue_worker.engines.paged.scheduler import steps_until_free_lane
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.job import Job, Stage
+
+_BATCH_SIZE_BITS = 3
+
+
+def record_step(costs: StepCosts, events: Sequence[protocol.Event], jobs: Mapping[int, Job]) -> None:
+    """Learn from the step that an update reports, if any."""
+    step = next((event for event in events if isinstance(event, protocol.Stepped)), None)
+    if step is None or not step.prefill_rows + step.decode_rows:
+        return
+    prefills = [event for event in events if isinstance(event, protocol.Prefilled)]
+    tokens_ahead = 0
+    for prefill in prefills:
+        jobs[prefill.job].tokens_ahead += tokens_ahead
+        tokens_ahead += prefill.rows
+    costs.record(
+        step.ms,
+        decodes=_round_batch_size(step.decode_rows),
+        prefill_tokens=step.prefill_rows,
+        context=max((prefill.end for prefill in prefills), default=0),
+        first_token=any(prefill.end >= len(jobs[prefill.job].request.tokens) for prefill in prefills),
+    )
+
+
+def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_elapsed_ms: float) -> float:
+    """Predict how long a new request would wait behind `jobs` before its prefill starts."""
+    running = [job for job in jobs if job.stage in (Stage.PREFILLING, Stage.DECODING)]
+    waiting = [job for job in jobs if job.stage in (Stage.RESTORING, Stage.FOLLOWING, Stage.QUEUED)]
+    prefilling = [range(job.computed, len(job.tokens)) for job in running if job.stage is Stage.PREFILLING]
+    backlog = Backlog(
+        decoding=len(running) - len(prefilling),
+        prefilling=prefilling,
+        waiting=[range(job.start, len(job.tokens)) for job in waiting],
+        step_elapsed_ms=step_elapsed_ms if running else 0.0,
+    )
+    steps = steps_until_free_lane(
+        [job.request.max_new_tokens - job.generated for job in running],
+        [job.request.max_new_tokens for job in waiting],
+        lanes,
+    )
+    return costs.backlog_ms(backlog) + steps * costs.decode_ms(lanes)
+
+
+def _round_batch_size(size: int) -> int:
+    """Round up to one of four sizes per doubling. Every heartbeat lists the sizes, and a GPU has up to 1,024."""
+    unit = 1 << max(0, size.bit_length() - _BATCH_SIZE_BITS)
+    return -(-size // unit) * unit

@@ -1,0 +1,241 @@
+"""The interface through which the worker's endpoint uses KV cache storage.
+
+All methods are called on the event loop and must not block it. `storage.Storage` and `null.NullStorage` implement it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from segue.contracts.v1 import worker_pb2
+from segue.controller.protocol import AssignmentId, Tier, TierCost
+from segue_worker.engines.base import CheckpointRange, ChunkLoad
+
+# --- Restore ---
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """The stored chunks to load into the engine for one request.
+
+    Attributes:
+        assignment: The request attempt whose reservation receives the KV cache.
+        fingerprint: The model variant that computed the chunks.
+        owner: The tenant's id in object keys.
+        boundary: Token position at the end of the last chunk.
+        chunks: Consecutive chunks, in prompt order.
+        spent_ms: Time already used by earlier plans for this assignment.
+    """
+
+    assignment: AssignmentId
+    fingerprint: str
+    owner: str
+    boundary: int
+    chunks: tuple[ChunkLoad, ...]
+    spent_ms: float = 0.0
+
+    @property
+    def start(self) -> int:
+        """Token position at the start of the first chunk."""
+        return self.chunks[0].node.chunk.start if self.chunks else self.boundary
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedChunk:
+    """A chunk that is now on the device.
+
+    Attributes:
+        end: Token position at the end of the chunk.
+        tier: The slowest tier from which any of its objects came.
+        bytes: Total size of those objects.
+    """
+
+    end: int
+    tier: Tier
+    bytes: int
+
+
+class RestoreEnd(enum.Enum):
+    """Why a restore ended. None of these fails the request, because prefill computes whatever is missing."""
+
+    DONE = "done"
+    STOPPED = "stopped"
+    """The request was cancelled or the worker is shutting down."""
+    GONE = "gone"
+    """No tier has the next chunk."""
+    CORRUPT = "corrupt"
+    """A copy of the next chunk failed verification, and no intact copy was found."""
+    UNAVAILABLE = "unavailable"
+    """The tiers failed, timed out, or were slower than prefill."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOutcome:
+    """The result of a plan. `boundary` is the end of the last loaded chunk, or the plan's start if there is none."""
+
+    end: RestoreEnd
+    boundary: int
+    detail: str = ""
+
+
+class Restorer(Protocol):
+    """Fetches stored chunks and loads them into the engine."""
+
+    async def restore(
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
+    ) -> RestoreOutcome:
+        """Run a plan, calling `on_loaded` for each chunk in order. Setting `stop` ends it after the current chunk.
+
+        Storage failures are returned, never raised. Once the call has ended, even by cancellation, it no longer writes
+        to the engine.
+        """
+        ...
+
+
+# --- Checkpoint ---
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointStatus:
+    """A summary of checkpointing for `Worker.Describe`.
+
+    Attributes:
+        pending: Offered ranges that are neither durable nor dropped yet.
+        deferred: Ranges since startup that had to wait for staging memory.
+    """
+
+    pending: int
+    deferred: int
+
+
+class Checkpointer(Protocol):
+    """Saves computed KV cache in the background, without delaying decode."""
+
+    def offer(self, token_range: CheckpointRange) -> None:
+        """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
+        ...
+
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+        """Report an admitted request's prompt. Unsaved chunks that it reuses are saved first, even if dropped."""
+        ...
+
+    def begin_drain(self) -> None:
+        """Lift the upload bandwidth limit, so that the backlog shrinks while the last requests finish."""
+        ...
+
+    def status(self) -> CheckpointStatus:
+        """Return the current backlog."""
+        ...
+
+    async def drain(self, timeout_s: float) -> int:
+        """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
+        ...
+
+
+# --- The worker's own RAM and SSD tiers ---
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUsage:
+    """Used bytes and capacity of the SSD tier."""
+
+    used: int
+    cap: int
+
+
+class StreamLimitError(RuntimeError):
+    """The maximum number of objects is already being sent to peers."""
+
+
+class ChunkServer(Protocol):
+    """Sends locally cached objects to other workers."""
+
+    def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
+        """Yield the requested bytes in pieces of at most 1 MiB. Errors are raised before the first piece.
+
+        Raises:
+            KeyError: If the object is not cached here.
+            StreamLimitError: If too many objects are being sent.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class RamChunk:
+    """A chunk in the RAM tier.
+
+    Attributes:
+        end: Token position at the end of the chunk.
+        fingerprint: The model variant that computed it.
+        groups: The layer groups that are cached. Empty means all of them, which keeps heartbeats small.
+    """
+
+    end: int
+    fingerprint: str
+    groups: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RamChanges:
+    """Changes to the contents of the RAM tier.
+
+    Attributes:
+        version: The value to pass to the next `RamResidency.since` call.
+        added: New or changed chunks, by hash.
+        removed: Hashes of chunks that are no longer cached.
+        snapshot: If true, `added` is the complete set and replaces all earlier changes.
+    """
+
+    version: int
+    added: Mapping[str, RamChunk]
+    removed: tuple[str, ...]
+    snapshot: bool
+
+
+class RamResidency(Protocol):
+    """The contents of the RAM tier, which heartbeats report to routers."""
+
+    def since(self, version: int | None) -> RamChanges:
+        """Return the changes after `version`, or a snapshot if it is None or too old."""
+        ...
+
+    def listen(self, on_added: Callable[[], None]) -> None:
+        """Set a callback that runs, on any thread, after an object has entered the RAM tier."""
+        ...
+
+
+class KVStorage(Protocol):
+    """A worker's KV cache storage."""
+
+    @property
+    def restorer(self) -> Restorer: ...
+
+    @property
+    def checkpointer(self) -> Checkpointer: ...
+
+    @property
+    def peer_server(self) -> ChunkServer: ...
+
+    @property
+    def ram_journal(self) -> RamResidency: ...
+
+    @property
+    def volume_id(self) -> str:
+        """The UUID of the SSD tier's directory, or empty without an SSD tier."""
+        ...
+
+    def disk_usage(self) -> DiskUsage:
+        """Return the SSD tier's usage without touching the disk."""
+        ...
+
+    def tier_costs(self) -> Sequence[TierCost]:
+        """Return the restore cost of each measured tier. `Tier.GPU` stands for the copy from host to device."""
+        ...
+
+    async def aclose(self) -> None:
+        """Drop pending checkpoints and stop. Nothing writes to the engine, a tier or the catalog afterwards."""
+        ...

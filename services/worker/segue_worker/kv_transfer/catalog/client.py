@@ -1,0 +1,141 @@
+"""The catalog RPCs that KV cache transfer uses, with deadlines and with errors classified for retrying.
+
+A *demand* asks a worker to copy a chunk to its SSD.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar, cast
+
+import grpc
+
+from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import catalog_pb2_grpc
+from segue.controller.catalog_facts import Chunk
+from segue.controller.wire.convert import to_proto
+from segue.service.errors import read_error
+from segue.service.logs import get_logger
+from segue.service.watch import watch_forever
+from segue_worker.engines.base import CheckpointRange
+from segue_worker.kv_transfer.retry import BACKOFF
+
+log = get_logger(__name__)
+
+T = TypeVar("T")
+
+ChunkId = tuple[str, str]
+"""A model fingerprint and a chunk hash."""
+
+_PERMANENT_CODES = frozenset(
+    {
+        grpc.StatusCode.FAILED_PRECONDITION,
+        grpc.StatusCode.ALREADY_EXISTS,
+        grpc.StatusCode.INVALID_ARGUMENT,
+        grpc.StatusCode.PERMISSION_DENIED,
+        grpc.StatusCode.UNAUTHENTICATED,
+        grpc.StatusCode.UNIMPLEMENTED,
+    }
+)
+
+
+class CatalogError(Exception):
+    """A catalog call failed."""
+
+
+class CatalogUnavailableError(CatalogError):
+    """The call may succeed later. `retry_after_s` is the delay that the catalog suggested, if any."""
+
+    def __init__(self, message: str, retry_after_s: float | None) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
+
+
+class CatalogRefusedError(CatalogError):
+    """Repeating the call would fail again. `reason` is the catalog's error code, such as MISSING_PARENT."""
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class CatalogClient:
+    """Calls the catalog over a channel that the caller owns. All methods but the watches may raise `CatalogError`."""
+
+    def __init__(self, channel: grpc.aio.Channel, timeout_s: float) -> None:
+        self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        self._timeout_s = timeout_s
+
+    async def stored_groups(self, chain: Sequence[CheckpointRange]) -> dict[str, frozenset[str]]:
+        """Look up consecutive chunks, and return the layer groups present in S3 by hash. Unknown chunks are omitted."""
+        first = chain[0]
+        # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
+        request = pb.LookupRequest(
+            fingerprint=first.fingerprint, after=first.parent, start=first.start, verify_objects=True
+        )
+        for token_range in chain:
+            request.tokens.extend(token_range.tokens)
+        reply: pb.LookupResponse = await self._call(self._stub.Lookup, request)
+        entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
+        return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
+
+    async def publish(self, fingerprint: str, chunks: Sequence[Chunk], volume_id: str) -> None:
+        """Record uploaded chunks, which makes them visible to routers.
+
+        Args:
+            fingerprint: The model variant that computed the chunks.
+            chunks: The chunks, parents first.
+            volume_id: An SSD that holds a replica of every one of their objects, or empty.
+        """
+        messages = [cast(pb.Chunk, to_proto(chunk)) for chunk in chunks]
+        request = pb.PublishRequest(fingerprint=fingerprint, volume_id=volume_id, chunks=messages)
+        await self._call(self._stub.Publish, request)
+
+    async def set_replicas(self, updates: Sequence[pb.ReplicaUpdate]) -> frozenset[str]:
+        """Record replica states. Return the hashes of unknown chunks, whose updates the catalog ignored."""
+        reply: pb.SetReplicaResponse = await self._call(self._stub.SetReplica, pb.SetReplicaRequest(updates=updates))
+        return frozenset(reply.unknown)
+
+    async def record_use(self, chunks: Iterable[ChunkId]) -> None:
+        """Mark chunks as recently used, which protects them from garbage collection."""
+        await self._call(self._stub.RecordUse, pb.RecordUseRequest(chunks=_chunk_ids(chunks)))
+
+    async def remove_demand(self, volume_id: str, chunk: ChunkId) -> None:
+        """Withdraw the request to copy a chunk to an SSD."""
+        fingerprint, chunk_hash = chunk
+        demand = pb.DemandId(fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id)
+        await self._call(self._stub.RemoveDemands, pb.RemoveDemandsRequest(demands=[demand]))
+
+    async def confirm_removals(self, volume_id: str, chunks: Iterable[ChunkId]) -> None:
+        """Confirm that deleted chunks are gone from an SSD."""
+        request = pb.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
+        await self._call(self._stub.ConfirmRemovals, request)
+
+    async def watch_endpoints(self, on_map: Callable[[pb.EndpointMap], Awaitable[None]]) -> None:
+        """Deliver the list of registered workers whenever it changes, until cancelled."""
+        open_stream = partial(self._stub.WatchEndpoints, pb.WatchEndpointsRequest())
+        await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)
+
+    async def watch_demands(self, volume_id: str, on_map: Callable[[pb.DemandMap], None]) -> None:
+        """Deliver the lists of chunks to copy to and delete from an SSD whenever they change, until cancelled."""
+        open_stream = partial(self._stub.WatchDemands, pb.WatchDemandsRequest(volume_id=volume_id))
+        await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "demands"), backoff=BACKOFF)
+
+    async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
+        try:
+            return await method(request, timeout=self._timeout_s)
+        except grpc.aio.AioRpcError as error:
+            details = read_error(error)
+            # The model becomes known as soon as this worker's registration succeeds.
+            if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
+                raise CatalogRefusedError(details.message, details.reason) from error
+            raise CatalogUnavailableError(details.message, details.retry_after_s) from error
+
+
+def _chunk_ids(chunks: Iterable[ChunkId]) -> list[pb.ChunkId]:
+    return [pb.ChunkId(fingerprint=fingerprint, hash=chunk_hash) for fingerprint, chunk_hash in chunks]
+
+
+def _log_disconnect(watch: str, reason: str) -> None:
+    log.debug("catalog watch disconnected; reconnecting", watch=watch, reason=reason)

@@ -1,0 +1,95 @@
+"""Copies a chunk of KV cache out of the engine and encodes it in the stored format, one object per layer group."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import numpy as np
+
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.object_format import ObjectMetadata
+from segue.continuation.objects import encode_object
+from segue_worker.engines.base import CheckpointRange, GroupKV, KVConnector
+from segue_worker.kv_transfer.tiers.local_cache import LocalCache
+from segue_worker.kv_transfer.tiers.tier_set import TOKEN_ID_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class StagedObject:
+    """An encoded object in host memory. `data` is the whole file and is never modified."""
+
+    key: ObjectKey
+    data: memoryview
+
+
+def total_bytes(objects: Collection[StagedObject]) -> int:
+    """Return the memory that objects occupy."""
+    return sum(staged.data.nbytes for staged in objects)
+
+
+def max_header_bytes(group: LayerGroup) -> int:
+    """Return an upper bound on the safetensors header of a layer group's objects."""
+    return 1_024 + 256 * len(group.layers)
+
+
+def max_encoded_bytes(layout: Layout, tokens: int, skip_groups: Collection[str] = ()) -> int:
+    """Return an upper bound on the total size of a chunk's objects, for reserving memory before its capture."""
+    return sum(
+        tokens * (group.bytes_per_token + TOKEN_ID_BYTES) + max_header_bytes(group)
+        for group in layout.groups
+        if group.name not in skip_groups
+    )
+
+
+class Capturer:
+    """Produces the objects of a chunk. It blocks, and `capture` runs on the checkpointer's single capture thread."""
+
+    def __init__(self, engine: KVConnector, layout: Layout, cache: LocalCache) -> None:
+        self._engine = engine
+        self._layout = layout
+        self._cache = cache
+
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> list[StagedObject] | None:
+        """Return the chunk's objects, or None if its KV cache is no longer on this worker.
+
+        The result omits `skip_groups` and groups whose sliding window has moved past the chunk, so it may be empty.
+        """
+        kv_by_group = self._engine.capture(token_range, skip_groups)
+        if kv_by_group is None:
+            return self.read_from_cache(token_range, skip_groups)
+        return [_encode(token_range, self._layout.group(name), kv) for name, kv in kv_by_group.items()]
+
+    def read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
+        """Read back and verify a chunk that was written to RAM or SSD but not uploaded. Any thread may call this."""
+        objects: list[StagedObject] = []
+        for group in self._layout.groups:
+            if group.name in skip_groups:
+                continue
+            cached = self._cache.read_verified(token_range.fingerprint, token_range.owner, token_range.hash, group.name)
+            if cached is not None:
+                objects.append(StagedObject(*cached))
+            elif not group.window:
+                return None  # A chunk is useless without its full-attention layers.
+        return objects or None
+
+
+def _encode(token_range: CheckpointRange, group: LayerGroup, kv: GroupKV) -> StagedObject:
+    metadata = ObjectMetadata(
+        token_range.fingerprint,
+        token_range.parent,
+        token_range.hash,
+        token_range.owner,
+        group.name,
+        token_range.start,
+        token_range.end,
+    )
+    encoded = encode_object(metadata, group, token_range.tokens, kv.keys, kv.values)
+    # The RAM tier keeps this buffer and engines build tensors on it, so it must be aligned and writable.
+    data = np.empty(encoded.size, np.uint8).data
+    offset = 0
+    for part in encoded.parts:
+        data[offset : offset + part.nbytes] = part.cast("B")
+        offset += part.nbytes
+    return StagedObject(encoded.key, data)

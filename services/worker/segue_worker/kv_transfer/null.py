@@ -1,0 +1,83 @@
+"""A `KVStorage` that stores nothing, for the echo engine and for tests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+
+from segue.contracts.v1 import worker_pb2
+from segue.controller.protocol import TierCost
+from segue_worker.engines.base import CheckpointRange, KVConnector
+from segue_worker.kv_transfer.base import (
+    CheckpointStatus,
+    DiskUsage,
+    LoadedChunk,
+    RamChanges,
+    RestoreEnd,
+    RestoreOutcome,
+    RestorePlan,
+)
+
+
+class NullStorage:
+    """Storage without tiers: restores find nothing, and checkpoints are dropped at once."""
+
+    volume_id = ""
+
+    def __init__(self, engine: KVConnector) -> None:
+        self.restorer = _NullRestorer()
+        self.checkpointer = _NullCheckpointer(engine)
+        self.peer_server = _NullChunkServer()
+        self.ram_journal = _NullRamResidency()
+
+    def disk_usage(self) -> DiskUsage:
+        return DiskUsage(used=0, cap=0)
+
+    def tier_costs(self) -> Sequence[TierCost]:
+        return ()
+
+    async def aclose(self) -> None:
+        pass
+
+
+class _NullRestorer:
+    async def restore(
+        self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
+    ) -> RestoreOutcome:
+        return RestoreOutcome(RestoreEnd.GONE, plan.start, "this worker has no storage tiers")
+
+
+class _NullCheckpointer:
+    def __init__(self, engine: KVConnector) -> None:
+        self._engine = engine
+
+    def offer(self, token_range: CheckpointRange) -> None:
+        self._engine.settle_checkpoint(token_range, durable=False)
+
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+        pass
+
+    def begin_drain(self) -> None:
+        pass
+
+    def status(self) -> CheckpointStatus:
+        return CheckpointStatus(pending=0, deferred=0)
+
+    async def drain(self, timeout_s: float) -> int:
+        return 0
+
+
+class _NullChunkServer:
+    async def stream(
+        self, request: worker_pb2.FetchChunkRequest
+    ) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
+        raise KeyError(request.hash)
+        yield worker_pb2.FetchChunkResponse()  # Never reached, but makes this method a generator.
+
+
+class _NullRamResidency:
+    def since(self, version: int | None) -> RamChanges:
+        return RamChanges(0, {}, (), snapshot=version is None)
+
+    def listen(self, on_added: Callable[[], None]) -> None:
+        pass

@@ -1,0 +1,84 @@
+"""Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
+
+A restore is abandoned when it is more than a fixed *slack* behind both its predicted duration and prefill. It is behind
+prefill if computing the positions that it has reached would have been faster, counting only those from which prefill
+could resume. That test alone would end healthy restores: chunks are fetched concurrently and so arrive together, and a
+model with sliding windows can resume only near the end.
+
+Restoring, and then prefilling whatever was not restored, therefore takes at most the prediction and the slack longer
+than prefilling everything. Time spent on earlier plans counts against the slack, and a source that has never been
+measured is predicted to take no time.
+
+Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.layout import Layout
+from segue.controller.protocol import PrefillCost
+from segue_worker.kv_transfer.base import RestorePlan
+from segue_worker.kv_transfer.settings import RestoreSettings
+
+
+def prefill_ms_per_token(costs: Sequence[PrefillCost], context_tokens: int) -> float:
+    """Look up the prefill rate at a context length. `costs` must be sorted by length and not empty."""
+    return next((cost for cost in costs if context_tokens <= cost.up_to_tokens), costs[-1]).ms_per_token
+
+
+def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
+    """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
+    total_ms = 0.0
+    while costs and start < end:
+        chunk_end = min(end, (start // CHUNK_TOKENS + 1) * CHUNK_TOKENS)
+        total_ms += (chunk_end - start) * prefill_ms_per_token(costs, chunk_end)
+        start = chunk_end
+    return total_ms
+
+
+def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
+    """Return the chunk ends from which prefill could resume if the plan stopped there.
+
+    With full attention, that is every chunk end. Sliding-window layers are loaded only for the window before the plan's
+    end, so an earlier position usually lacks its own window.
+    """
+    first_loaded: dict[str, int] = {}
+    for chunk in plan.chunks:
+        for group_range in chunk.ranges:
+            first_loaded.setdefault(group_range.group, group_range.start)
+
+    def has_all_windows(position: int) -> bool:
+        return all(
+            first_loaded.get(group.name, plan.boundary) <= max(plan.start, position - group.window)
+            for group in layout.groups
+            if group.window
+        )
+
+    return frozenset(filter(has_all_windows, (chunk.node.chunk.end for chunk in plan.chunks)))
+
+
+class RestoreBudget:
+    """The time limits of a plan whose fetches should take `predicted_ms`. There are none until prefill is measured."""
+
+    def __init__(
+        self, plan: RestorePlan, predicted_ms: float, prefill: Sequence[PrefillCost], settings: RestoreSettings
+    ) -> None:
+        self._predicted_ms = predicted_ms
+        self._spent_ms = plan.spent_ms
+        self._prefill = tuple(prefill)
+        self._start = plan.start
+        self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
+        self._slack_ms = max(settings.slack_ms, settings.slack_fraction * self._full_prefill_ms)
+
+    def allows(self) -> bool:
+        """Return whether the restore is worth starting, given the time that earlier plans have taken."""
+        restore_ms = self._spent_ms + self._predicted_ms
+        return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
+
+    def limit_ms(self, position: int) -> float | None:
+        """Return the total time allowed to a restore that has reached a resumable `position`, or None if unlimited."""
+        if not self._full_prefill_ms:
+            return None
+        return self._slack_ms + max(self._predicted_ms, predict_prefill_ms(self._prefill, self._start, position))

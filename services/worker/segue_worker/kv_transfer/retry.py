@@ -1,0 +1,27 @@
+"""The retry schedule of background calls to the catalog and the object store."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from segue.backoff import Backoff
+
+BACKOFF = Backoff(initial_s=0.1, max_s=5.0)
+
+
+class RetryDelay:
+    """Counts the consecutive failures of one retry loop and sleeps accordingly."""
+
+    def __init__(self) -> None:
+        self._failures = 0
+
+    async def wait(self, retry_after_s: float | None = None) -> None:
+        """Sleep after a failure. A longer `retry_after_s` from the server is honoured up to the maximum delay."""
+        self._failures += 1
+        delay_s = BACKOFF.delay_s(self._failures, random.random())  # noqa: S311
+        await asyncio.sleep(min(BACKOFF.max_s, max(delay_s, retry_after_s or 0.0)))
+
+    def reset(self) -> None:
+        """Return to the shortest delay after a success."""
+        self._failures = 0

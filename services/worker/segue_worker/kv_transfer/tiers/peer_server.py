@@ -1,0 +1,100 @@
+"""Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
+
+An object is leased while it is sent, so it cannot be evicted. Pieces are copied one at a time and on threads, because
+reading a memory-mapped file can block. The receiver verifies the bytes, so this side does not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, suppress
+
+from segue.chunks.errors import TierError
+from segue.chunks.tiers.base import ObjectBuffer
+from segue.chunks.tiers.peer import PIECE_BYTES
+from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers.ssd import SsdTier
+from segue.contracts.v1 import worker_pb2 as pb
+from segue.supervision import run_to_completion
+from segue_worker.kv_transfer.base import StreamLimitError
+from segue_worker.kv_transfer.metrics import PeerServerCounts
+
+_THREADS = 2
+_LEASE_TIMEOUT_S = 5.0
+
+
+class PeerServer:
+    """A `ChunkServer` that searches `tiers` in order and sends at most `max_streams` objects at once."""
+
+    def __init__(self, tiers: Sequence[RamTier | SsdTier], max_streams: int, counts: PeerServerCounts) -> None:
+        self.counts = counts
+        self._tiers = tiers
+        self._max_streams = max_streams
+        self._executor = ThreadPoolExecutor(_THREADS, thread_name_prefix="peer-server")
+
+    async def stream(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
+        """Yield the requested byte range, clipped to the object's size. An empty content id matches any copy.
+
+        Raises:
+            KeyError: If the object is not cached here.
+            StreamLimitError: If too many objects are being sent.
+        """
+        if self.counts.streams >= self._max_streams:
+            self.counts.refused += 1
+            raise StreamLimitError(f"this worker is already sending {self._max_streams} objects to peers")
+        self.counts.streams += 1
+        try:
+            async with aclosing(self._read_pieces(request)) as pieces:
+                async for piece in pieces:
+                    size = len(piece.data)
+                    self.counts.piece_bytes += size
+                    try:
+                        yield piece
+                    finally:
+                        self.counts.piece_bytes -= size
+                    self.counts.served_bytes += size
+        except KeyError:
+            self.counts.missing += 1
+            raise
+        except BaseException:
+            self.counts.aborted += 1
+            raise
+        else:
+            self.counts.served += 1
+        finally:
+            self.counts.streams -= 1
+
+    async def aclose(self) -> None:
+        """Wait for the pieces that are being copied."""
+        await asyncio.to_thread(self._executor.shutdown)
+
+    async def _read_pieces(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
+        loop = asyncio.get_running_loop()
+        lease = loop.run_in_executor(self._executor, self._lease, request)
+        try:
+            buffer = await run_to_completion(lease)
+            size = buffer.data.nbytes
+            if size == 0:  # The file was truncated. The size lets the peer report it as corrupt.
+                yield pb.FetchChunkResponse(size=0)
+            end = min(size, request.offset + request.length) if request.length else size
+            for offset in range(request.offset, end, PIECE_BYTES):
+                copy = loop.run_in_executor(self._executor, _copy, buffer, offset, min(offset + PIECE_BYTES, end))
+                yield pb.FetchChunkResponse(offset=offset, data=await run_to_completion(copy), size=size)
+        finally:
+            # This also covers a peer that disconnected while the lease was being taken.
+            if lease.exception() is None:
+                lease.result().release()
+
+    def _lease(self, request: pb.FetchChunkRequest) -> ObjectBuffer:
+        for tier in self._tiers:
+            for key in tier.find(request.fingerprint, request.owner, request.hash, request.group):
+                if request.content_id in ("", key.content_id):
+                    with suppress(TierError):
+                        return tier.get(key, 0, timeout_s=_LEASE_TIMEOUT_S)
+        raise KeyError(f"group {request.group} of chunk {request.hash}")
+
+
+def _copy(buffer: ObjectBuffer, start: int, end: int) -> bytes:
+    return bytes(buffer.data[start:end])

@@ -1,0 +1,174 @@
+"""Opens a worker's KV cache storage tiers, and decides in which order they are tried for an object.
+
+To add a tier:
+
+1. Implement it in `segue.chunks.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
+2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
+   an entry in `_REMOTE_PENALTY`.
+3. Add its `bytes_<kind>` counter to `metrics.RestoreCounts`. Restores then read, verify and hedge it like any other.
+4. If it is a cache, fill it in `LocalCache.store`, which receives every checkpointed or downloaded object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import grpc
+
+from segue.chunks.cost import CostMeter
+from segue.chunks.errors import TierError
+from segue.chunks.tiers.base import ExpectedObject, Source, TierKind
+from segue.chunks.tiers.object_store import ObjectStoreTier
+from segue.chunks.tiers.peer import PeerClient
+from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.object_format import ObjectMetadata
+from segue.controller.catalog_facts import Replica
+from segue.controller.protocol import Tier
+from segue.service.metrics import Metrics
+from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
+from segue_worker.kv_transfer.metrics import LocalCacheCounts
+from segue_worker.kv_transfer.settings import StorageSettings
+from segue_worker.kv_transfer.tiers.local_cache import LocalCache
+from segue_worker.kv_transfer.tiers.peers import PeerDirectory
+
+# A remote tier must be predicted faster by this factor to be preferred. Its reads load shared machines, and
+# predictions for small reads are noisy.
+_REMOTE_PENALTY = {TierKind.PEER: 2.0, TierKind.OBJECT: 4.0}
+
+# One S3 connection is slow, so each transfer of a large object may use about this many more for its ranges or parts.
+_REQUESTS_PER_OBJECT = 4
+
+TOKEN_ID_BYTES = 4
+"""Each stored object contains its token ids next to the keys and values."""
+
+ObjectId = tuple[str, str, str, str]
+"""Model fingerprint, owner, chunk hash and layer group: an object's key without its content id."""
+
+
+def is_remote(kind: TierKind) -> bool:
+    """Return whether reading from a tier uses the network."""
+    return kind in _REMOTE_PENALTY
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectRequest:
+    """One layer group of one chunk that a restore needs, with the locations that the router knew of.
+
+    Attributes:
+        metadata: The chunk's identity and token range.
+        group: The layers and tensor shape.
+        tokens: The prompt's token ids in the chunk, for verification.
+        s3_content_id: Hash of the bytes in the object store, or empty if the object is not there.
+        replicas: Ready copies on workers. A copy in a peer's RAM has no content id.
+    """
+
+    metadata: ObjectMetadata
+    group: LayerGroup
+    tokens: tuple[int, ...] = field(repr=False)
+    s3_content_id: str
+    replicas: tuple[Replica, ...] = ()
+
+    @property
+    def id(self) -> ObjectId:
+        return self.metadata.fingerprint, self.metadata.owner, self.metadata.hash, self.metadata.group
+
+    @property
+    def size(self) -> int:
+        """The object's size in bytes, without its small header."""
+        return self.metadata.tokens * (self.group.bytes_per_token + TOKEN_ID_BYTES)
+
+    def expect(self, content_id: str) -> ExpectedObject:
+        """Describe the copy that has this content id."""
+        return ExpectedObject(self.metadata, self.group, content_id, self.tokens)
+
+
+class Candidate(NamedTuple):
+    """A source that should have an object, and the copy to ask it for."""
+
+    source: Source
+    expected: ExpectedObject
+
+
+@dataclass(frozen=True)
+class TierSet:
+    """The open tiers of one worker: its own RAM and SSD, other workers, and S3."""
+
+    local: LocalCache
+    peers: PeerDirectory
+    store: ObjectStoreTier
+
+    def candidates(self, request: ObjectRequest) -> list[Candidate]:
+        """List the sources of an object, best first."""
+        candidates: list[Candidate] = []
+        # The catalog may lag behind, so local tiers are searched directly. Any computation of the object is valid,
+        # but copies that the catalog lists come first.
+        listed = [request.s3_content_id]
+        listed += [replica.content_id for replica in request.replicas if replica.volume_id == self.local.volume_id]
+        for tier in self.local.tiers:
+            cached = [key.content_id for key in tier.find(*request.id)]
+            ordered = [content_id for content_id in dict.fromkeys(listed + cached) if content_id in cached]
+            candidates += [Candidate(tier, request.expect(content_id)) for content_id in ordered]
+        for replica in request.replicas:
+            peer = self.peers.find(replica.volume_id)
+            content_id = replica.content_id or request.s3_content_id
+            if peer is not None and content_id:
+                candidates.append(Candidate(peer, request.expect(content_id)))
+        if request.s3_content_id:
+            candidates.append(Candidate(self.store, request.expect(request.s3_content_id)))
+
+        def penalized_ms(candidate: Candidate) -> float:
+            source = candidate.source
+            return source.meter.estimate().predict_ms(request.size) * _REMOTE_PENALTY.get(source.kind, 1.0)
+
+        return sorted(candidates, key=penalized_ms)
+
+    def meters(self) -> dict[Tier, CostMeter]:
+        """Return the read cost meter of each tier."""
+        local = {Tier[tier.kind.name]: tier.meter for tier in self.local.tiers}
+        return local | {Tier.PEER: self.peers.client.meter, Tier.OBJECT: self.store.meter}
+
+    def export(self, metrics: Metrics) -> None:
+        """Register each tier's metrics."""
+        for tier in self.local.tiers:
+            metrics.export(tier.kind.value, tier.counts)
+        metrics.export("peers", self.peers.client.counts)
+        metrics.export("store", self.store.counts)
+
+    async def aclose(self) -> None:
+        """Finish queued cache writes and close all tiers."""
+        await self.peers.client.aclose()
+        await asyncio.to_thread(self.local.close)
+        await asyncio.to_thread(self.store.close)
+
+
+async def open_tiers(
+    settings: StorageSettings,
+    layout: Layout,
+    replicas: ReplicaReporter,
+    cache_counts: LocalCacheCounts,
+    open_peer: Callable[[str], grpc.aio.Channel],
+) -> TierSet:
+    """Open the configured tiers and take a first measurement of their speed.
+
+    Raises:
+        TierError: If the bucket or the SSD directory is unusable.
+    """
+    store = ObjectStoreTier(
+        settings.s3,
+        connections=_REQUESTS_PER_OBJECT * settings.restore.read_threads,
+        part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
+    )
+    try:
+        await asyncio.to_thread(store.wait_until_reachable, settings.startup_wait_s)
+        with suppress(TierError):  # The worker can start with the default cost estimate.
+            await asyncio.to_thread(store.probe)
+        local = await asyncio.to_thread(LocalCache, settings, layout, store.meter, replicas, cache_counts)
+    except TierError:
+        await asyncio.to_thread(store.close)
+        raise
+    peers = PeerDirectory(PeerClient(open_peer, limit=settings.restore.fetch_bytes), local.volume_id)
+    return TierSet(local, peers, store)

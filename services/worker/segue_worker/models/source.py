@@ -1,0 +1,147 @@
+"""Resolve the `model` setting to a local folder that transformers can load."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from segue.models.errors import ModelFilesError, ModelMissingError
+from segue.models.reference import HubModel
+from segue.service.logs import get_logger
+from segue_worker.models.gguf_convert import Progress, convert_gguf
+from segue_worker.models.tiny import write_tiny
+
+log = get_logger(__name__)
+
+BUILT_IN = ("tiny",)
+_FORMAT_VERSION = 1  # Part of each cached folder's name. Raise it when a converter's output changes.
+_LOCK_TIMEOUT_S = 1800.0
+_LOCK_POLL_S = 0.2
+
+
+def resolve(
+    model: str, cache_dir: Path, progress: Progress, check_model_type: Callable[[str], object] = lambda _: None
+) -> Path:
+    """Return a model's folder, downloading, converting or generating it on first use.
+
+    Args:
+        model: A Hugging Face id (`owner/name[@revision]`), a model folder, a .gguf file, or the test model "tiny".
+        cache_dir: Where converted and generated models, and links to downloads, are kept.
+        progress: Receives progress reports.
+        check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
+            downloading weights that it cannot run.
+
+    Raises:
+        ModelError: If the model cannot be found, downloaded or converted.
+    """
+    if model == "tiny":
+        return _build_once(cache_dir, f"tiny-{_FORMAT_VERSION}", write_tiny, progress)
+    path = Path(model).expanduser()
+    if path.is_dir():
+        return _check_folder(path.resolve())
+    if path.is_file():
+        return _from_gguf(path.resolve(), cache_dir, progress)
+    looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
+    if not looks_local and (hub_model := HubModel.parse(model)):
+        from segue.models import hub
+
+        return hub.fetch(hub_model, cache_dir, progress, check_model_type)
+    problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
+    raise ModelMissingError(
+        f"model {model!r}: {problem}",
+        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, a model folder or a .gguf file",
+    )
+
+
+def progress_logger() -> Progress:
+    """Return a progress callback that logs each stage in steps of 10%."""
+    last_logged = ("", 0)
+
+    def log_progress(stage: str, fraction: float) -> None:
+        nonlocal last_logged
+        percent = int(fraction * 10) * 10
+        if (stage, percent) != last_logged:
+            last_logged = (stage, percent)
+            log.info("preparing the model", stage=stage, percent=percent)
+
+    return log_progress
+
+
+def _check_folder(folder: Path) -> Path:
+    if not (folder / "config.json").is_file():
+        raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
+    if not any(folder.glob("*.safetensors")):
+        raise ModelFilesError(
+            f"{folder} has no .safetensors file", "Save the model with safetensors, or pass a .gguf file"
+        )
+    return folder
+
+
+def _from_gguf(file: Path, cache_dir: Path, progress: Progress) -> Path:
+    from blake3 import blake3
+
+    if file.suffix != ".gguf":
+        raise ModelFilesError(f"{file} is not a .gguf file", "Pass a .gguf file or a model folder")
+    digest = blake3().update_mmap(file).hexdigest()[:16]
+    name = f"{re.sub(r'[^A-Za-z0-9.-]+', '-', file.stem)}-{digest}-{_FORMAT_VERSION}"
+    return _build_once(cache_dir, name, lambda folder: convert_gguf(file, folder, progress), progress)
+
+
+def _build_once(cache_dir: Path, name: str, build: Callable[[Path], None], progress: Progress) -> Path:
+    """Return `cache_dir/name`, calling `build` to fill it if it does not exist.
+
+    The folder is built under another name and then renamed, so an interrupted build is never used. A file lock makes
+    workers that start together wait for a single build.
+    """
+    final = cache_dir / name
+    if final.is_dir():
+        return final
+    cache_dir.mkdir(parents=True, exist_ok=True)
+    with _locked(cache_dir / f".{name}.lock", name, progress):
+        if final.is_dir():
+            return final
+        for stale in cache_dir.glob(f".{name}.partial*"):  # Left by a process that was killed.
+            shutil.rmtree(stale) if stale.is_dir() else stale.unlink()
+        partial = cache_dir / f".{name}.partial"
+        try:
+            partial.mkdir()
+            build(partial)
+            _fsync_files(partial)
+            partial.rename(final)
+        except BaseException:
+            shutil.rmtree(partial, ignore_errors=True)
+            raise
+    return final
+
+
+def _fsync_files(folder: Path) -> None:
+    """Flush the files, so that a power loss after the rename cannot leave them empty."""
+    for file in folder.iterdir():
+        with file.open("rb") as handle:
+            os.fsync(handle.fileno())
+
+
+@contextmanager
+def _locked(lock: Path, name: str, progress: Progress) -> Iterator[None]:
+    """Wait for an exclusive file lock. The operating system releases it if the process dies."""
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    with lock.open("w") as handle:
+        while True:
+            try:
+                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError as error:
+                if time.monotonic() > deadline:
+                    raise ModelFilesError(
+                        f"another process has been converting {name} for {_LOCK_TIMEOUT_S:.0f} s",
+                        f"Stop that process, then start again (lock: {lock})",
+                    ) from error
+                progress(f"waiting for another process that converts {name}", 0.0)
+                time.sleep(_LOCK_POLL_S)
+        yield

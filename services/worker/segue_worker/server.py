@@ -1,0 +1,112 @@
+"""Starts a worker process: build the engine, open storage, bind the gRPC server, warm up and register.
+
+The health check reports NOT_SERVING until all of that is done. On SIGTERM the worker turns unready, drains, and closes
+its components in reverse order.
+"""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+
+import grpc
+
+from segue.contracts.v1 import worker_pb2_grpc
+from segue.service.access import Role
+from segue.service.channel import open_channel
+from segue.service.lifecycle import Service
+from segue.service.logs import get_logger
+from segue.tunnel.grpc_carrier import with_attach
+from segue_worker.endpoint.registration import Registration
+from segue_worker.engines.base import Engine
+from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.kv_transfer.base import KVStorage
+from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.metrics import export_metrics
+from segue_worker.settings import WorkerSettings
+from segue_worker.worker import Worker
+
+log = get_logger(__name__)
+
+SERVICE = "segue.v1.Worker"
+
+
+async def build(settings: WorkerSettings, service: Service) -> None:
+    """Start a worker inside `service`, which runs it until shutdown.
+
+    Raises:
+        StartError: If the model, the object store or the catalog cannot be used.
+    """
+    if settings.crash_on:
+        log.warning("test hook enabled: prompts with this sequence kill the process", crash_on=settings.crash_on)
+    catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
+    service.on_close("catalog channel", partial(catalog.close, None))
+    engine = await _create_engine(settings, service)
+    if settings.engine == "vllm" and "max_requests" not in settings.model_fields_set:
+        # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
+        settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
+    storage = await _open_storage(settings, service, engine, catalog)
+    registration = Registration(catalog, settings.catalog, settings.worker_id or socket.gethostname())
+    mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
+    worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
+
+    export_metrics(service.metrics, worker)
+    add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
+    service.add(worker.servicer, add_to_server, SERVICE)
+    service.on_drain(worker.drain_and_disconnect)
+    await service.enter(worker)
+    await service.start()
+    await engine.warm_up()
+    await worker.register(advertised_address(settings.advertise or service.target))
+    service.spawn(worker.run(), "heartbeats and registration")
+    info = engine.describe()
+    log.info(
+        "worker registered",
+        worker=registration.worker_id,
+        epoch=worker.machine.epoch,
+        model=info.served_model_name,
+        fingerprint=info.model.fingerprint[:16],
+    )
+
+
+async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
+    if settings.engine == "echo":
+        return EchoEngine(settings)
+    if settings.engine == "vllm":
+        from segue_worker.engines.vllm.factory import load_vllm_engine
+
+        engine = await load_vllm_engine(settings)
+        service.on_close("vLLM", engine.aclose)  # Startup may fail before the worker takes over the engine.
+        return engine
+    # Imported here so that other engines run without PyTorch.
+    from segue_worker.engines.native.factory import load_native_engine
+
+    return await load_native_engine(settings)
+
+
+async def _open_storage(
+    settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel
+) -> KVStorage:
+    if settings.engine == "echo":
+        return NullStorage(engine)
+    # Imported here so that an echo worker runs without the S3 client.
+    from segue_worker.kv_transfer.storage import open_storage, storage_settings
+
+    storage = await open_storage(
+        storage_settings(settings, engine.describe().layout),
+        engine=engine,
+        layout=engine.describe().layout,
+        catalog=catalog,
+        prefill=engine.prefill_costs,
+        open_peer=partial(open_channel, transport=service.transport, server=Role.WORKER),
+    )
+    storage.export(service.metrics)
+    return storage
+
+
+def advertised_address(address: str) -> str:
+    """Replace a wildcard host in HOST:PORT, which other machines cannot dial, with this machine's host name."""
+    host, _, port = address.rpartition(":")
+    if host.strip("[]") in ("0.0.0.0", "::", ""):  # noqa: S104 - compared, not bound
+        return f"{socket.gethostname()}:{port}"
+    return address

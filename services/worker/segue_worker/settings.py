@@ -1,0 +1,236 @@
+"""Worker configuration."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal, Self
+
+from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
+
+from segue.s3.settings import Encryption, check_s3_settings
+from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
+
+MODEL = Group("Model")
+VLLM = Group("vLLM engine")
+BATCHING = Group("Batching and admission")
+KV_CACHE = Group("KV cache on the device")
+LOCAL_TIERS = Group("RAM and SSD tiers")
+OBJECT_STORE = Group("Object store")
+TRANSFER = Group("Restore and checkpoint")
+
+
+class WorkerSettings(ServiceSettings):
+    """A Segue worker runs one model on one device and saves its KV cache for reuse."""
+
+    service: ClassVar[str] = "worker"
+
+    worker_id: str = Field("", max_length=253, description="Stable id, unique in the cluster; unset: the host name")
+    advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
+    zone: str = Field("", description="Failure domain, such as a cloud zone")
+    catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
+    startup_wait_s: float = Field(
+        30.0, ge=0, le=3_600, description="Seconds to wait for the catalog and the object store at startup"
+    )
+    heartbeat_s: float = Field(1.0, ge=0.01, le=60, description="Seconds between heartbeats to each router")
+
+    engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(
+        "native",
+        description="Inference engine: native (built in, on PyTorch), vllm, or echo, which only repeats the prompt",
+    )
+    model: Annotated[str, MODEL] = Field(
+        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        description="Hugging Face id as OWNER/NAME[@REVISION], model folder, .gguf file, or tiny (a test model)",
+    )
+    served_model_name: Annotated[str, MODEL] = Field(
+        "", description="Model name in the API; unset: the last path component of model"
+    )
+    cache_dir: Annotated[Path, MODEL] = Field(
+        Path("~/.cache/segue"), description="Folder for converted models and links to Hugging Face downloads"
+    )
+    device: Annotated[str, MODEL] = Field("auto", description="cpu, cuda or cuda:N; auto uses CUDA if available")
+    dtype: Annotated[Literal["auto", "float32", "float16", "bfloat16"], MODEL] = Field(
+        "auto", description="Data type of weights and KV cache; auto is float32 on a CPU and 16-bit on a recent GPU"
+    )
+    quantization: Annotated[Literal["none", "float16"], MODEL] = Field(
+        "none", description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode"
+    )
+    threads: Annotated[int, MODEL] = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
+    max_context: Annotated[int, MODEL] = Field(
+        0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
+    )
+
+    vllm_python: Annotated[str, VLLM] = Field(
+        "", description="Python interpreter of the environment that has vLLM; unset: the worker's own"
+    )
+    vllm_args: Annotated[str, VLLM] = Field(
+        "", description="Engine arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
+    )
+    vllm_timeout_s: Annotated[float, VLLM] = Field(
+        120.0, ge=1, le=3_600, description="Seconds that a started vLLM may be unresponsive before the worker exits"
+    )
+
+    lanes: Annotated[int, BATCHING] = Field(
+        8,
+        ge=1,
+        le=1_024,
+        description="Maximum sequences in a batch (vLLM's max_num_seqs); 1 runs requests one after another",
+    )
+    max_num_batched_tokens: Annotated[int, BATCHING] = Field(
+        512, ge=2, le=65_536, description="Maximum tokens in one step, over all lanes"
+    )
+    max_requests: Annotated[int, BATCHING] = Field(
+        64,
+        ge=1,
+        le=4_096,
+        description="Maximum running and queued requests; on vLLM, the default is at least twice the lanes",
+    )
+
+    kv_cache_bytes: Annotated[ByteSize | None, KV_CACHE] = Field(
+        None,
+        ge=1 << 16,
+        description="KV cache size in bytes, such as 2GiB; unset: 1GiB on a CPU, by gpu_memory_utilization on a GPU",
+    )
+    gpu_memory_utilization: Annotated[float, KV_CACHE] = Field(
+        0.9, gt=0, le=1, description="Fraction of the GPU's memory for this worker; ignored if kv_cache_bytes is set"
+    )
+    page_size: Annotated[Literal[16, 32, 64, 128, 256], KV_CACHE] = Field(
+        16, description="Tokens per KV cache page (vLLM's block size)"
+    )
+    typical_sequence_tokens: Annotated[int, KV_CACHE] = Field(
+        4_096,
+        ge=256,
+        description="Sequence length in tokens used to divide the KV cache between full and sliding-window layers",
+    )
+
+    ram_bytes: Annotated[ByteSize, LOCAL_TIERS] = Field(
+        ByteSize(512 << 20), ge=0, description="Size of the RAM tier in bytes; 0 disables it"
+    )
+    chunk_dir: Annotated[Path | None, LOCAL_TIERS] = Field(
+        None, description="Folder of the SSD tier; unset: no SSD tier"
+    )
+    chunk_dir_cap: Annotated[ByteSize, LOCAL_TIERS] = Field(
+        ByteSize(20 << 30), ge=0, description="Maximum bytes stored in chunk_dir"
+    )
+    chunk_dir_free: Annotated[ByteSize, LOCAL_TIERS] = Field(
+        ByteSize(1 << 30), ge=0, description="Bytes to leave free on the file system of chunk_dir"
+    )
+    max_peer_streams: Annotated[int, LOCAL_TIERS] = Field(
+        8, ge=1, le=1_024, description="Maximum chunk objects being sent to other workers at once"
+    )
+
+    s3_endpoint: Annotated[HttpEndpoint, OBJECT_STORE] = Field(
+        "http://127.0.0.1:9000", description="S3 endpoint, as http://HOST:PORT or https://HOST:PORT"
+    )
+    s3_bucket: Annotated[str, OBJECT_STORE] = Field(
+        "segue", min_length=3, max_length=63, description="Bucket that holds the KV cache chunks"
+    )
+    s3_access_key: Annotated[str, OBJECT_STORE] = Field(
+        "", description="S3 access key. Without it, the AWS credential chain applies"
+    )
+    s3_secret_key: Annotated[SecretStr, OBJECT_STORE] = Field(SecretStr(""), description="S3 secret key")
+    s3_region: Annotated[str, OBJECT_STORE] = Field("us-east-1", description="Region used to sign S3 requests")
+    s3_ca_file: Annotated[Path | None, OBJECT_STORE] = Field(None, description="PEM file of the store's private CA")
+    s3_sse: Annotated[Encryption | None, OBJECT_STORE] = Field(
+        None, description="Server-side encryption to request: AES256 (SSE-S3) or aws:kms (SSE-KMS)"
+    )
+    s3_sse_kms_key_id: Annotated[str, OBJECT_STORE] = Field(
+        "", description="KMS key for aws:kms, in place of the store's default key"
+    )
+
+    upload_concurrency: Annotated[int, TRANSFER] = Field(
+        4, ge=1, le=128, description="Maximum chunks being uploaded to the object store at once"
+    )
+    upload_bytes_per_s: Annotated[ByteSize, TRANSFER] = Field(
+        ByteSize(0), ge=0, description="Maximum average bytes uploaded per second, except during a drain; 0: no limit"
+    )
+    fetch_concurrency: Annotated[int, TRANSFER] = Field(
+        4,
+        ge=1,
+        le=128,
+        description="Maximum chunk objects being read at once from peers and S3, and as many from RAM and SSD",
+    )
+    staging_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
+        None,
+        ge=0,
+        description="Maximum bytes of host memory for checkpoints being captured or uploaded; "
+        "unset: upload_concurrency + 4 chunks, and at least 256 MiB",
+    )
+    fetch_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
+        None,
+        ge=1 << 20,
+        description="Maximum bytes of host memory for fetched chunks waiting to be copied to the device; "
+        "unset: fetch_concurrency + 1 chunks, and at least 256 MiB",
+    )
+    min_hedge_delay_ms: Annotated[float, TRANSFER] = Field(
+        100.0,
+        ge=1,
+        le=600_000,
+        description="Minimum milliseconds before a slow chunk read is also sent to a second source",
+    )
+    restore_slack_ms: Annotated[float, TRANSFER] = Field(
+        300.0,
+        ge=0,
+        le=600_000,
+        description="Milliseconds that a restore may lag both its prediction and prefill; at least 10% of prefill",
+    )
+
+    echo_prefill_ms: Annotated[float, TEST_ONLY] = Field(
+        0.05, ge=0, le=1_000, description="Echo engine: milliseconds per prompt token"
+    )
+    echo_decode_ms: Annotated[float, TEST_ONLY] = Field(
+        5.0, ge=0, le=60_000, description="Echo engine: milliseconds per decode step"
+    )
+    echo_context: Annotated[int, TEST_ONLY] = Field(32_768, ge=1, description="Echo engine: context length in tokens")
+    echo_vocab: Annotated[int, TEST_ONLY] = Field(262_144, ge=1, description="Echo engine: vocabulary size")
+    echo_pages: Annotated[int, TEST_ONLY] = Field(
+        8_192, ge=16, description="Echo engine: KV cache pages per layer group"
+    )
+    crash_on: Annotated[tuple[int, ...], TEST_ONLY] = Field(
+        (), description="Fault injection: a prompt that contains this token sequence kills the process"
+    )
+
+    @property
+    def model_name(self) -> str:
+        """The model's name in the API."""
+        return self.served_model_name or Path(self.model).name.removesuffix(".gguf").partition("@")[0]
+
+    @field_validator("page_size", mode="before")
+    @classmethod
+    def _parse_page_size(cls, value: object) -> object:
+        """Flags and variables arrive as text, which pydantic does not convert for a Literal of integers."""
+        return int(value) if isinstance(value, str) and value.isdecimal() else value
+
+    @field_validator("vllm_args")
+    @classmethod
+    def _check_quoting(cls, value: str) -> str:
+        shlex.split(value)
+        return value
+
+    @field_validator("advertise")
+    @classmethod
+    def _check_advertise(cls, value: str) -> str:
+        host, _, port = value.rpartition(":")
+        if value and (not host or not port.isdigit() or not 0 < int(port) < 65_536):
+            raise ValueError("expected HOST:PORT, such as worker-0.segue:7001")
+        return value
+
+    @model_validator(mode="after")
+    def _check_batch_size(self) -> Self:
+        if self.engine != "vllm" and self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
+            raise ValueError(
+                f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes; "
+                "set it higher than lanes"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_quantization(self) -> Self:
+        if self.engine == "vllm" and self.quantization != "none":
+            raise ValueError(f"quantization={self.quantization} is for the native engine; put vLLM's in vllm_args")
+        return self
+
+    @model_validator(mode="after")
+    def _check_s3(self) -> Self:
+        check_s3_settings(self)
+        return self

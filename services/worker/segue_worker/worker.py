@@ -1,0 +1,122 @@
+"""Connects an engine, KV cache storage and the endpoint's components into one worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Self
+
+from segue.controller.fences import Fence
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.worker.machine import WorkerMachine
+from segue_worker.endpoint.attach import AttachServer
+from segue_worker.endpoint.drain import Drainer
+from segue_worker.endpoint.heartbeats import HeartbeatSender
+from segue_worker.endpoint.interpreter import Interpreter
+from segue_worker.endpoint.observer import Observer
+from segue_worker.endpoint.registration import Registration
+from segue_worker.endpoint.servicer import WorkerServicer
+from segue_worker.engines.base import Engine
+from segue_worker.kv_transfer.base import KVStorage
+from segue_worker.kv_transfer.restore.manager import RestoreManager
+from segue_worker.settings import WorkerSettings
+
+_TIER_COST_INTERVAL_S = 1.0
+
+
+class Worker:
+    """A complete worker, apart from its gRPC server.
+
+    Entering it as an async context manager starts the engine, and leaving it closes the engine and storage. In between,
+    warm up the engine, call `register`, and keep `run` running. `on_drain` is awaited when a drain starts.
+    """
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        engine: Engine,
+        storage: KVStorage,
+        registration: Registration,
+        on_drain: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.settings = settings
+        self.engine = engine
+        self.storage = storage
+        self.registration = registration
+        model = engine.describe().model
+        knobs = WorkerKnobs(max_requests=settings.max_requests)
+        # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
+        self.machine = WorkerMachine(0, {model.fingerprint: model.max_context}, knobs, Fence())
+        self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)
+        self.heartbeats = HeartbeatSender(self.observer, settings.heartbeat_s)
+        self.restores = RestoreManager(engine, storage.restorer)
+        self.interpreter = Interpreter(
+            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, settings.crash_on
+        )
+        self.drainer = Drainer(
+            self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain
+        )
+        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.peer_server)
+        self.attach = AttachServer(self.interpreter, self.heartbeats)
+        self._event_loop = asyncio.get_running_loop()
+        self._cleanup = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        self.storage.ram_journal.listen(self._on_chunk_in_ram)
+        self.engine.start(self.interpreter.on_engine_events)
+        # Shutdown runs from the bottom up, so that no memory is freed while a request or restore still uses it.
+        self._cleanup.push_async_callback(self.storage.aclose)
+        self._cleanup.push_async_callback(self.engine.aclose)
+        self._cleanup.push_async_callback(self.restores.aclose)
+        self._cleanup.callback(self.interpreter.cancel_all)
+        await self._cleanup.enter_async_context(self.attach)
+        self._cleanup.push_async_callback(self.drainer.aclose)
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self._cleanup.aclose()
+
+    async def register(self, address: str) -> None:
+        """Advertise the worker at HOST:PORT in the catalog, and start accepting offers.
+
+        Raises:
+            StartError: If the catalog is unavailable or rejects the worker.
+        """
+        self.observer.address = address
+        info = self.engine.describe()
+        epoch = await self.registration.register(
+            self.observer.endpoint(), [info.model], [info.served_model_name], self.settings.startup_wait_s
+        )
+        self.interpreter.set_epoch(epoch)
+
+    async def run(self) -> None:
+        """Run the background tasks until cancelled. If one fails, cancel all assignments and raise its error.
+
+        Raises:
+            DuplicateWorkerError: If a newer process has registered this worker id.
+        """
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.heartbeats.run(), name="heartbeats")
+                tasks.create_task(self.registration.run(), name="registration")
+                tasks.create_task(self._update_tier_costs(), name="tier costs")
+        except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
+            self.interpreter.drain()
+            self.interpreter.expire_drain()
+            raise group.exceptions[0] from None
+
+    async def drain_and_disconnect(self, grace_s: float) -> None:
+        """Drain, then close the tunnels, which would otherwise keep the gRPC server from stopping."""
+        await self.drainer.drain(grace_s)
+        self.attach.close()
+
+    async def _update_tier_costs(self) -> None:
+        while True:
+            self.engine.set_tier_costs(self.storage.tier_costs())
+            await asyncio.sleep(_TIER_COST_INTERVAL_S)
+
+    def _on_chunk_in_ram(self) -> None:
+        """Notify routers, which may be holding requests until peers can fetch the chunk. Runs on storage threads."""
+        with suppress(RuntimeError):  # The event loop may have closed.
+            self._event_loop.call_soon_threadsafe(self.heartbeats.send_soon)
