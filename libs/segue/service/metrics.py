@@ -48,14 +48,20 @@ class _DataclassCollector(Collector):
         families = self._families()
         for label_values, counters in self._read():
             for name, family in families.items():
-                family.add_metric(label_values, float(getattr(counters, name)))
+                value = getattr(counters, name)
+                if isinstance(value, Mapping):
+                    for own_label_value, count in value.items():
+                        family.add_metric([*label_values, own_label_value], float(count))
+                else:
+                    family.add_metric(label_values, float(value))
         return iter(families.values())
 
     def _families(self) -> dict[str, CounterMetricFamily | GaugeMetricFamily]:
         families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
         for field in self._fields:
             family = GaugeMetricFamily if field.metadata.get("kind") == "gauge" else CounterMetricFamily
-            families[field.name] = family(f"{self._prefix}_{field.name}", field.metadata["help"], labels=self._labels)
+            labels = [*self._labels, field.metadata["label"]] if "label" in field.metadata else self._labels
+            families[field.name] = family(f"{self._prefix}_{field.name}", field.metadata["help"], labels=labels)
         return families
 
 

@@ -12,7 +12,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from segue.counters import counter, gauge
+from segue.counters import counter, counter_by, gauge, gauge_by
 from segue.service import metrics as metrics_module
 from segue.service.metrics import Metrics, MetricsBindError
 
@@ -61,6 +61,23 @@ async def test_counters_are_read_at_scrape_time() -> None:
         assert any(name == "process_cpu_seconds_total" for name, _ in read)
         open_metrics = await client.get("/metrics", headers={"accept": "application/openmetrics-text; version=1.0.0"})
         assert open_metrics.text.endswith("# EOF\n")
+
+
+def test_a_labelled_field_exports_every_value_from_the_start() -> None:
+    @dataclass
+    class TierCounts:
+        errors: dict[str, int] = counter_by("reason", ("slow", "failed"), "Failed reads")
+        objects: dict[str, int] = gauge_by("state", ("pinned",), "Stored objects")
+
+    metrics, tiers = Metrics("worker"), {"ram": TierCounts(), "ssd": TierCounts()}
+    metrics.export_each("tier", TierCounts, lambda: [((name,), counts) for name, counts in tiers.items()], ["tier"])
+    tiers["ssd"].errors["slow"] += 2
+    tiers["ram"].objects["pinned"] = 5
+    read = metrics.registry.get_sample_value
+    assert read("segue_worker_tier_errors_total", {"tier": "ssd", "reason": "slow"}) == 2
+    assert read("segue_worker_tier_errors_total", {"tier": "ssd", "reason": "failed"}) == 0
+    assert read("segue_worker_tier_errors_total", {"tier": "ram", "reason": "slow"}) == 0
+    assert read("segue_worker_tier_objects", {"tier": "ram", "state": "pinned"}) == 5
 
 
 def test_registries_are_independent_and_reject_duplicates() -> None:
