@@ -67,7 +67,7 @@ GENERAL = Group("General")
 """The group of fields that name none."""
 OBSERVABILITY = Group("Logs, metrics and traces")
 TRANSPORT = Group("gRPC and TLS")
-SHUTDOWN = Group("Shutdown")
+LIFECYCLE = Group("Startup and shutdown")
 TEST_ONLY = Group("Testing", hidden=True)
 
 
@@ -117,6 +117,7 @@ class ServiceSettings(BaseSettings):
             "tls_key_file",
             "tls_ca_file",
             "insecure",
+            "startup_wait_s",
             "shutdown_grace_s",
             "shutdown_delay_s",
             "keepalive_s",
@@ -158,10 +159,13 @@ class ServiceSettings(BaseSettings):
     max_message_bytes: Annotated[ByteSize, TRANSPORT] = Field(
         ByteSize(64 << 20), ge=1 << 20, le=1 << 30, description="Maximum size of a gRPC message, sent or received"
     )
-    shutdown_grace_s: Annotated[float, SHUTDOWN] = Field(
+    startup_wait_s: Annotated[float, LIFECYCLE] = Field(
+        60.0, ge=0, le=3_600, description="Seconds to wait at startup for the catalog, etcd or the object store"
+    )
+    shutdown_grace_s: Annotated[float, LIFECYCLE] = Field(
         30.0, ge=0, le=3_600, description="Seconds that running requests get to finish at shutdown"
     )
-    shutdown_delay_s: Annotated[float, SHUTDOWN] = Field(
+    shutdown_delay_s: Annotated[float, LIFECYCLE] = Field(
         0.0,
         ge=0,
         le=300,
@@ -225,7 +229,7 @@ class ServiceSettings(BaseSettings):
         for name, field in cls.model_fields.items():
             if not is_table(field):
                 groups.setdefault(_group_of(field), []).append(name)
-        return dict(sorted(groups.items(), key=lambda item: item[0] in (OBSERVABILITY, TRANSPORT, SHUTDOWN)))
+        return dict(sorted(groups.items(), key=lambda item: item[0] in (OBSERVABILITY, TRANSPORT, LIFECYCLE)))
 
 
 class SettingsError(ValueError):

@@ -23,9 +23,6 @@ class CatalogSettings(ServiceSettings):
     lease_ttl_s: int = Field(
         15, ge=2, le=3_600, description="Seconds that a worker stays registered after its last keepalive."
     )
-    startup_wait_s: float = Field(
-        30.0, ge=0, le=3_600, description="Seconds to wait for etcd and the object store at startup."
-    )
 
     etcd_endpoint: Annotated[str, ETCD] = Field(
         "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."

@@ -124,7 +124,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
 
     service.spawn(tenants.run(), "keys file reload")
     service.spawn(tunnels.run(), "router tunnels")
-    await api.directory.load(settings.catalog_wait_s, settings.catalog)
+    await api.directory.load(settings.startup_wait_s, settings.catalog)
     service.spawn(api.directory.run(), "model refresh")
     service.on_drain(ingress.drain)
     service.spawn(server.run(), "http server")

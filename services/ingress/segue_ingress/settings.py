@@ -104,9 +104,6 @@ class IngressSettings(ServiceSettings):
     models_refresh_s: Annotated[float, UPSTREAM] = Field(
         3.0, gt=0, le=300, description="Seconds between polls of the catalog's model list"
     )
-    catalog_wait_s: Annotated[float, UPSTREAM] = Field(
-        60.0, gt=0, description="Seconds to wait for the catalog at startup before exiting with an error"
-    )
     dns_refresh_s: Annotated[float, UPSTREAM] = Field(
         5.0, gt=0, le=3_600, description="Seconds between DNS lookups of the router hostnames"
     )

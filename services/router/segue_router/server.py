@@ -143,7 +143,7 @@ class Router:
         """Start serving, then wait for the first endpoint map and, briefly, for tunnels to its workers.
 
         Raises:
-            StartError: If the port is taken or the catalog stays unavailable for `catalog_wait_s`.
+            StartError: If the port is taken or the catalog stays unavailable for `startup_wait_s`.
         """
         service = self._service
         await service.enter(self.ingress_routes)
@@ -158,7 +158,7 @@ class Router:
         service.spawn(self.monitor.run(), "heartbeat timeouts")
         service.spawn(self.decision_writer.run(), "decision records")
         await service.start()
-        await self.endpoints.wait_first(self._settings.catalog_wait_s)
+        await self.endpoints.wait_first(self._settings.startup_wait_s)
         if self.endpoints.endpoints:
             await self.workers.pool.wait_ready(_POOL_START_TIMEOUT_S)
         service.spawn(self.readiness.run(), "readiness")

@@ -39,9 +39,6 @@ class RouterSettings(ServiceSettings):
 
     listen: Address = Field("127.0.0.1:7000", description="Address of the gRPC API; port 0 picks a free port")
     catalog: Address = Field(description="Address of the catalog")
-    catalog_wait_s: float = Field(
-        30.0, gt=0, le=3_600, description="Seconds to wait for the catalog at startup before exiting with an error"
-    )
     models_refresh_s: float = Field(
         5.0, gt=0, le=300, description="Seconds between refreshes of the cached model names"
     )

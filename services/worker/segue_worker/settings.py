@@ -29,9 +29,6 @@ class WorkerSettings(ServiceSettings):
     advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
     zone: str = Field("", description="Failure domain, such as a cloud zone")
     catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
-    startup_wait_s: float = Field(
-        30.0, ge=0, le=3_600, description="Seconds to wait for the catalog and the object store at startup"
-    )
     heartbeat_s: float = Field(1.0, ge=0.01, le=60, description="Seconds between heartbeats to each router")
 
     engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(

@@ -206,7 +206,7 @@ def test_help_shows_variable_default_and_description(capsys: pytest.CaptureFixtu
         hidden = name in ("crash_after", "uvloop")
         assert (str(info.description) in shown) == (not hidden)
         assert (f"SEGUE_ROUTER_{name.upper()}" in shown) == (not hidden and name not in ("limits", "pool"))
-    assert shown.index("General:") < shown.index("Retries: --attempts") < shown.index("Shutdown:")
+    assert shown.index("General:") < shown.index("Retries: --attempts") < shown.index("Startup and shutdown:")
     assert "[router.pool]" in shown
     assert "Testing" not in shown
     assert "--no-eager" in shown

@@ -112,7 +112,7 @@ async def test_startup_errors_give_the_cause(folder: Path, tmp_path: Path, case:
     (tmp_path / "keys.json").write_text("{}")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         async with fake_catalog() as catalog:
-            flags = ["--routers", "127.0.0.1:1", "--catalog-wait-s", "0.1"]
+            flags = ["--routers", "127.0.0.1:1", "--startup-wait-s", "0.1"]
             flags += ["--catalog", "127.0.0.1:1" if case == "catalog" else catalog.address]
             flags += ["--models", f"m={tmp_path if case == 'folder' else folder}"]
             if case == "port":

@@ -159,7 +159,7 @@ async def test_startup_fails_without_a_catalog() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"  # bound and not listening: refused
-        async with start_router("--listen", "127.0.0.1:0", "--catalog", address, "--catalog-wait-s", "0.5") as router:
+        async with start_router("--listen", "127.0.0.1:0", "--catalog", address, "--startup-wait-s", "0.5") as router:
             assert await router.wait_for_exit() == 1
             assert re.search(rf"cannot start: catalog unavailable at {re.escape(address)}", router.log)
             assert "`catalog`" in router.log and "Traceback" not in router.log
