@@ -1,8 +1,8 @@
 """The page pool's state, and the edits to page tables that keep its reference counts right.
 
-A route is a cached token sequence with one page table per layer group, and a reservation is a request that is extending
-a route. Full-attention groups map all of a reservation's pages at once. Sliding-window groups keep them as *spare*
-pages, map them step by step, and *recycle* pages that leave the window as new spares.
+A cached sequence has one page table per layer group, and a reservation is a request that is extending a sequence.
+Full-attention groups map all of a reservation's pages at once. Sliding-window groups keep them as *spare* pages, map
+them step by step, and *recycle* pages that leave the window as new spares.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from segue.paging.errors import PageStateError
 from segue.paging.eviction import EvictionReason
 from segue.paging.prefix_cache import Match, PrefixCache
 from segue.paging.ranges import CheckpointRange
-from segue.paging.route import UNMAPPED, Namespace, Reservation, Route
+from segue.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import PageCopy
 
@@ -27,14 +27,14 @@ _MAX_EVICTED_RANGES = 4_096
 
 
 class PageAccounting:
-    """All routes, reservations and pages of one device. The caller holds the page pool's lock.
+    """All sequences, reservations and pages of one device. The caller holds the page pool's lock.
 
     Attributes:
         group_ids: The index of each layer group in `groups` and `allocators`, by name.
         window_group_ids: The indices of the sliding-window groups.
         reservations: The current reservations, in order of admission.
         evicted_pages: The number of pages that have lost their contents, by reason.
-        evicted_ranges: Pending checkpoints whose routes were evicted, until the checkpointer collects them.
+        evicted_ranges: Pending checkpoints whose sequences were evicted, until the checkpointer collects them.
     """
 
     def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
@@ -44,11 +44,11 @@ class PageAccounting:
         self.sizes = sizes
         self.allocators = [PageAllocator(group.name, group.pages) for group in groups]
         self.prefix_cache = PrefixCache(groups, sizes)
-        self.routes: dict[int, Route] = {}
+        self.sequences: dict[int, CachedSequence] = {}
         self.reservations: dict[AssignmentId, Reservation] = {}
         self.evicted_pages: Counter[EvictionReason] = Counter()
         self.evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
-        self._route_ids = itertools.count(1)
+        self._sequence_ids = itertools.count(1)
         # For each (group id, page) that is unmapped but still pinned: the reservation that gets it afterwards.
         self._recycle_after_unpin: dict[tuple[int, int], Reservation | None] = {}
 
@@ -58,21 +58,21 @@ class PageAccounting:
         """Reserve the given number of free pages in each layer group."""
         return [allocator.allocate(count) for allocator, count in zip(self.allocators, counts, strict=True)]
 
-    def add_ref(self, route: Route, group_id: int, page: int) -> None:
-        """Count a page that the caller puts into a route's page table."""
-        self.allocators[group_id].adjust_refs(page, refs=1, protected_refs=int(route.protected))
+    def add_ref(self, sequence: CachedSequence, group_id: int, page: int) -> None:
+        """Count a page that the caller puts into a sequence's page table."""
+        self.allocators[group_id].adjust_refs(page, refs=1, protected_refs=int(sequence.protected))
 
-    def unmap(self, route: Route, group_id: int, index: int, recycle_to: Reservation | None = None) -> bool:
+    def unmap(self, sequence: CachedSequence, group_id: int, index: int, recycle_to: Reservation | None = None) -> bool:
         """Clear one page table entry, and return whether that discarded KV cache.
 
         A page that loses its last reference becomes a spare of `recycle_to`, or else free. If it is pinned, that
         happens when the last pin is removed.
         """
-        table, allocator = route.tables[group_id], self.allocators[group_id]
+        table, allocator = sequence.tables[group_id], self.allocators[group_id]
         page, table[index] = table[index], UNMAPPED
         if page == UNMAPPED:
             return False
-        allocator.adjust_refs(page, refs=-1, protected_refs=-int(route.protected))
+        allocator.adjust_refs(page, refs=-1, protected_refs=-int(sequence.protected))
         if allocator.refs[page]:
             return False
         state = allocator.states[page]
@@ -86,10 +86,12 @@ class PageAccounting:
             self._recycle_or_free(group_id, page, recycle_to)
         return state is PageState.RESIDENT
 
-    def truncate(self, route: Route, group_id: int, length: int, recycle_to: Reservation | None = None) -> int:
+    def truncate(
+        self, sequence: CachedSequence, group_id: int, length: int, recycle_to: Reservation | None = None
+    ) -> int:
         """Shorten a page table to `length` entries, and return the number of pages whose contents were discarded."""
-        table = route.tables[group_id]
-        discarded = sum(self.unmap(route, group_id, index, recycle_to) for index in range(length, len(table)))
+        table = sequence.tables[group_id]
+        discarded = sum(self.unmap(sequence, group_id, index, recycle_to) for index in range(length, len(table)))
         del table[length:]
         return discarded
 
@@ -118,12 +120,12 @@ class PageAccounting:
             allocator.set_state(page, PageState.RESERVED)
         reservation.spare[group_id].append(page)
 
-    # --- Routes ---
+    # --- Sequences ---
 
-    def create_route(self, namespace: Namespace, now_s: float) -> Route:
-        """Add an empty route."""
-        route = Route(
-            next(self._route_ids),
+    def create_sequence(self, namespace: Namespace, now_s: float) -> CachedSequence:
+        """Add an empty sequence."""
+        sequence = CachedSequence(
+            next(self._sequence_ids),
             namespace,
             tokens=[],
             chunk_hashes=[],
@@ -131,50 +133,50 @@ class PageAccounting:
             first_mapped=[0] * len(self.groups),
             last_used_s=now_s,
         )
-        self.routes[route.id] = route
-        return route
+        self.sequences[sequence.id] = sequence
+        return sequence
 
-    def evict(self, route: Route, reason: EvictionReason) -> None:
-        """Remove a route, and free the pages that no other route shares."""
-        del self.routes[route.id]
-        self.evicted_ranges.extend(route.pending_checkpoints.values())
-        self.prefix_cache.remove(route)
+    def evict(self, sequence: CachedSequence, reason: EvictionReason) -> None:
+        """Remove a sequence, and free the pages that no other sequence shares."""
+        del self.sequences[sequence.id]
+        self.evicted_ranges.extend(sequence.pending_checkpoints.values())
+        self.prefix_cache.remove(sequence)
         for group_id in range(len(self.groups)):
-            self.evicted_pages[reason] += self.truncate(route, group_id, 0)
+            self.evicted_pages[reason] += self.truncate(sequence, group_id, 0)
 
-    def sync(self, route: Route) -> None:
-        """Update the prefix cache and the evictable page counts after a route has changed."""
-        self.prefix_cache.update(route)
-        self.sync_protection(route)
+    def sync(self, sequence: CachedSequence) -> None:
+        """Update the prefix cache and the evictable page counts after a sequence has changed."""
+        self.prefix_cache.update(sequence)
+        self.sync_protection(sequence)
 
-    def sync_protection(self, route: Route) -> None:
-        """Update the evictable page counts if `route.in_use` has changed."""
-        if route.protected == route.in_use:
+    def sync_protection(self, sequence: CachedSequence) -> None:
+        """Update the evictable page counts if `sequence.in_use` has changed."""
+        if sequence.protected == sequence.in_use:
             return
-        route.protected = route.in_use
+        sequence.protected = sequence.in_use
         for group_id, allocator in enumerate(self.allocators):
-            for page in route.mapped_pages(group_id):
-                allocator.adjust_refs(page, protected_refs=1 if route.protected else -1)
+            for page in sequence.mapped_pages(group_id):
+                allocator.adjust_refs(page, protected_refs=1 if sequence.protected else -1)
 
-    def index_progress(self, route: Route) -> None:
-        """Hash a route's new chunks, and add its newly computed pages to the prefix cache."""
+    def index_progress(self, sequence: CachedSequence) -> None:
+        """Hash a sequence's new chunks, and add its newly computed pages to the prefix cache."""
         chunk = self.sizes.chunk
-        for index in range(len(route.chunk_hashes), len(route.tokens) // chunk):
-            tokens = route.tokens[index * chunk : (index + 1) * chunk]
-            route.chunk_hashes.append(node_hash(route.parent_hash(index), tokens))
-        if route.known_end // self.sizes.page > route.indexed_pages.stop:
-            self.prefix_cache.update(route)
+        for index in range(len(sequence.chunk_hashes), len(sequence.tokens) // chunk):
+            tokens = sequence.tokens[index * chunk : (index + 1) * chunk]
+            sequence.chunk_hashes.append(node_hash(sequence.parent_hash(index), tokens))
+        if sequence.known_end // self.sizes.page > sequence.indexed_pages.stop:
+            self.prefix_cache.update(sequence)
 
     def index_all_progress(self) -> None:
         """Bring the prefix cache up to date before a lookup. The step loop leaves this work to other threads."""
         for reservation in self.reservations.values():
-            self.index_progress(reservation.route)
+            self.index_progress(reservation.sequence)
 
     # --- Prefix sharing ---
 
     def share_prefix(self, reservation: Reservation, match: Match) -> None:
-        """Map a cached prefix into a reservation's empty route. A partial last page is scheduled for copy-on-write."""
-        route, source = reservation.route, match.route
+        """Map a cached prefix into a reservation's empty sequence. A partial last page will be copied on write."""
+        sequence, source = reservation.sequence, match.sequence
         full_pages, partial_tokens = divmod(match.end, self.sizes.page)
         for group_id, group in enumerate(self.groups):
             first = self.first_shared_page(match, group_id)
@@ -185,24 +187,26 @@ class PageAccounting:
                 reservation.copies.append(PageCopy(group.name, original, pages[-1], partial_tokens))
                 self.pin(group.name, original)
             # The step loop holds a reference to this list, so it is changed in place.
-            route.tables[group_id][:] = [UNMAPPED] * first + pages
-            route.first_mapped[group_id] = first
+            sequence.tables[group_id][:] = [UNMAPPED] * first + pages
+            sequence.first_mapped[group_id] = first
             for page in pages:
-                self.add_ref(route, group_id, page)
+                self.add_ref(sequence, group_id, page)
         if partial_tokens:
             reservation.copy_source = source
             source.pending_copies += 1
             self.sync_protection(source)
-        route.end = reservation.cached_tokens = match.end
-        route.page_hashes = source.page_hashes[:full_pages]
-        # Chunks that this route restored earlier are stored, even if the source has not announced them yet.
-        route.announced_end = max(route.announced_end, min(source.announced_end, self.sizes.chunk_start(match.end)))
-        route.durable_end = max(route.durable_end, min(source.durable_end, match.end))
+        sequence.end = reservation.cached_tokens = match.end
+        sequence.page_hashes = source.page_hashes[:full_pages]
+        # Chunks that this sequence restored earlier are stored, even if the source has not announced them yet.
+        sequence.announced_end = max(
+            sequence.announced_end, min(source.announced_end, self.sizes.chunk_start(match.end))
+        )
+        sequence.durable_end = max(sequence.durable_end, min(source.durable_end, match.end))
 
     def first_shared_page(self, match: Match, group_id: int) -> int:
         """Return the first page table index that a branch at `match` shares with its source."""
         first_kept = self.sizes.first_kept_page(self.groups[group_id].window, match.end)
-        return max(match.route.first_mapped[group_id], first_kept)
+        return max(match.sequence.first_mapped[group_id], first_kept)
 
     def finish_copies(self, reservation: Reservation) -> None:
         """Unpin the sources of a reservation's copy-on-write, which is either done or no longer needed."""
@@ -220,62 +224,64 @@ class PageAccounting:
         for group_id, group in enumerate(self.groups):
             if not group.window:
                 pages, reservation.spare[group_id] = sorted(reservation.spare[group_id]), []
-                reservation.route.tables[group_id].extend(pages)
+                reservation.sequence.tables[group_id].extend(pages)
                 for page in pages:
-                    self.add_ref(reservation.route, group_id, page)
+                    self.add_ref(reservation.sequence, group_id, page)
 
     # --- Sliding windows ---
 
     def extend_window(self, reservation: Reservation, group_id: int, end: int) -> bool:
         """Map a sliding-window group up to position `end`, and return whether its page table changed."""
-        route, spare = reservation.route, reservation.spare[group_id]
-        table = route.tables[group_id]
+        sequence, spare = reservation.sequence, reservation.spare[group_id]
+        table = sequence.tables[group_id]
         needed = self.sizes.num_pages(end) - len(table)
         if needed <= 0:
             return False
         while len(spare) < needed:
-            if route.first_mapped[group_id] >= self.first_window_page(route, group_id):
+            if sequence.first_mapped[group_id] >= self.first_window_page(sequence, group_id):
                 group = self.groups[group_id].name
                 raise PageStateError(f"{reservation.assignment} ran out of reserved pages of {group} at position {end}")
-            self.trim_window(route, group_id, route.first_mapped[group_id] + 1, reservation)
+            self.trim_window(sequence, group_id, sequence.first_mapped[group_id] + 1, reservation)
         # Mapping up to a chunk ahead saves uploads of the page table during decode.
         lookahead = min(self.sizes.chunk // self.sizes.page, self.pages_left_to_map(reservation, group_id))
         for _ in range(min(max(needed, lookahead), len(spare))):
             table.append(pop_lowest(spare))
-            self.add_ref(route, group_id, table[-1])
+            self.add_ref(sequence, group_id, table[-1])
         return True
 
     def free_surplus(self, reservation: Reservation, group_id: int) -> None:
         """Free the spare and out-of-window pages that a running request can no longer need, without waiting for it."""
-        route, first_mapped = reservation.route, reservation.route.first_mapped[group_id]
+        sequence, first_mapped = reservation.sequence, reservation.sequence.first_mapped[group_id]
         needed = self.pages_left_to_map(reservation, group_id)
-        recyclable = max(0, self._first_useful_page(route, group_id) - first_mapped)
+        recyclable = max(0, self._first_useful_page(sequence, group_id) - first_mapped)
         surplus = len(reservation.spare[group_id]) + recyclable - needed
         if surplus > 0:
-            discarded = self.trim_window(route, group_id, first_mapped + min(recyclable, surplus), reservation)
+            discarded = self.trim_window(sequence, group_id, first_mapped + min(recyclable, surplus), reservation)
             self.evicted_pages[EvictionReason.WINDOW] += discarded
             self.free_spares(reservation, group_id, keep=needed)
 
-    def trim_idle_route(self, route: Route) -> None:
-        """Free the pages that have left a route's windows and are not waiting to be checkpointed."""
+    def trim_idle_sequence(self, sequence: CachedSequence) -> None:
+        """Free the pages that have left a sequence's windows and are not waiting to be checkpointed."""
         for group_id in self.window_group_ids:
-            discarded = self.trim_window(route, group_id, self._first_useful_page(route, group_id))
+            discarded = self.trim_window(sequence, group_id, self._first_useful_page(sequence, group_id))
             self.evicted_pages[EvictionReason.WINDOW] += discarded
 
-    def trim_window(self, route: Route, group_id: int, first_kept: int, recycle_to: Reservation | None = None) -> int:
+    def trim_window(
+        self, sequence: CachedSequence, group_id: int, first_kept: int, recycle_to: Reservation | None = None
+    ) -> int:
         """Unmap the table entries below `first_kept`, and return the number of pages whose contents were discarded."""
-        first_mapped = route.first_mapped[group_id]
-        route.first_mapped[group_id] = max(first_mapped, first_kept)
-        return sum(self.unmap(route, group_id, index, recycle_to) for index in range(first_mapped, first_kept))
+        first_mapped = sequence.first_mapped[group_id]
+        sequence.first_mapped[group_id] = max(first_mapped, first_kept)
+        return sum(self.unmap(sequence, group_id, index, recycle_to) for index in range(first_mapped, first_kept))
 
     def pages_left_to_map(self, reservation: Reservation, group_id: int) -> int:
-        return max(0, self.sizes.num_pages(reservation.max_end) - len(reservation.route.tables[group_id]))
+        return max(0, self.sizes.num_pages(reservation.max_end) - len(reservation.sequence.tables[group_id]))
 
-    def first_window_page(self, route: Route, group_id: int) -> int:
-        """Return the first page table index that is needed to continue the route."""
-        return self.sizes.first_kept_page(self.groups[group_id].window, route.end)
+    def first_window_page(self, sequence: CachedSequence, group_id: int) -> int:
+        """Return the first page table index that is needed to continue the sequence."""
+        return self.sizes.first_kept_page(self.groups[group_id].window, sequence.end)
 
-    def _first_useful_page(self, route: Route, group_id: int) -> int:
-        """Return the first page table index that is needed to continue the route or to checkpoint it."""
-        first_pending = min(route.pending_checkpoints, default=route.end) // self.sizes.page
-        return min(self.first_window_page(route, group_id), first_pending)
+    def _first_useful_page(self, sequence: CachedSequence, group_id: int) -> int:
+        """Return the first page table index that is needed to continue the sequence or to checkpoint it."""
+        first_pending = min(sequence.pending_checkpoints, default=sequence.end) // self.sizes.page
+        return min(self.first_window_page(sequence, group_id), first_pending)

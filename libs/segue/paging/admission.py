@@ -1,7 +1,8 @@
 """Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
 
-If an idle route (a cached token sequence) ends exactly where the request's cached prefix ends, the request extends it
-in place. Otherwise the request *branches*: a new route shares the prefix's full pages and copies a partial last page.
+If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it
+in place. Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last
+page.
 
 An admitted request never runs out of pages, so there is no preemption. Sliding windows need one extra rule for that.
 A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
@@ -26,7 +27,7 @@ from segue.paging.accounting import PageAccounting
 from segue.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
 from segue.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
 from segue.paging.prefix_cache import Match
-from segue.paging.route import Namespace, Reservation, Route
+from segue.paging.sequence import CachedSequence, Namespace, Reservation
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,9 @@ class PendingPrefix:
 
 @dataclass(frozen=True, slots=True)
 class _Victim:
-    """A whole route to evict or, if `group_id` is set, only that layer group's out-of-window pages."""
+    """A whole sequence to evict or, if `group_id` is set, only that layer group's out-of-window pages."""
 
-    route: Route
+    sequence: CachedSequence
     reason: EvictionReason
     group_id: int | None = None
 
@@ -111,7 +112,7 @@ class Admission:
             except InsufficientPagesError:
                 if match is None or not (partial_tokens := match.end % self._sizes.page):
                     raise
-                # Copying a partial page protects its whole source route from eviction. Recompute that page instead.
+                # Copying a partial page protects its whole source sequence from eviction. Recompute that page instead.
                 limit = match.end - partial_tokens
                 match = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, limit)
 
@@ -127,41 +128,41 @@ class Admission:
         accounting, sizes = self._accounting, self._sizes
         cached_tokens = match.end if match else 0
         if match and match.extends_in_place:
-            route, branch, in_place = match.route, None, True
+            sequence, branch, in_place = match.sequence, None, True
         else:
-            route, branch, in_place = accounting.create_route(request.namespace, now_s), match, False
+            sequence, branch, in_place = accounting.create_sequence(request.namespace, now_s), match, False
         # A branch needs a page of its own for the copy of a partial page.
         first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
-        copy_source = branch.route if branch and cached_tokens % sizes.page else None
+        copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
         max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1
         own_pages = [sizes.pages_to_reserve(group.window, first_own_page, max_end) for group in self._groups]
         replacements = self._count_replacements(branch)
         needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
 
-        route.reservation = reservation = Reservation(
-            assignment, route, max_end, cached_tokens, in_place, first_own_page, request.recompute
+        sequence.reservation = reservation = Reservation(
+            assignment, sequence, max_end, cached_tokens, in_place, first_own_page, request.recompute
         )
         if branch and not copy_source:
-            # Share before evicting, so that one common page does not protect the rest of a long source route.
+            # Share before evicting, so that one common page does not protect the rest of a long source sequence.
             accounting.share_prefix(reservation, branch)
         try:
             self._make_room(needed, copy_source, now_s)
         except InsufficientPagesError:
-            route.reservation = None
+            sequence.reservation = None
             if not in_place:
-                accounting.evict(route, EvictionReason.UNUSED)
+                accounting.evict(sequence, EvictionReason.UNUSED)
             raise
 
         accounting.reservations[assignment] = reservation
         reservation.spare = accounting.allocate(own_pages)
-        route.tokens, route.chunk_hashes = list(request.tokens), chunk_hashes
-        route.last_used_s, route.may_backfill = now_s, True
+        sequence.tokens, sequence.chunk_hashes = list(request.tokens), chunk_hashes
+        sequence.last_used_s, sequence.may_backfill = now_s, True
         if branch:
             self._give_replacements(branch, replacements)
             if copy_source:
                 accounting.share_prefix(reservation, branch)
         accounting.map_full_attention_pages(reservation)
-        accounting.sync(route)
+        accounting.sync(sequence)
         return cached_tokens
 
     def _find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
@@ -171,8 +172,11 @@ class Admission:
 
     def _longest_admitted_prefix(self, chunk_hashes: Sequence[str]) -> int:
         """Return the tokens, in whole chunks, that a prompt shares with any admitted request, computed or not."""
-        routes = (reservation.route for reservation in self._accounting.reservations.values())
-        return max((common_chunks(route.chunk_hashes, chunk_hashes) for route in routes), default=0) * self._sizes.chunk
+        sequences = (reservation.sequence for reservation in self._accounting.reservations.values())
+        return (
+            max((common_chunks(sequence.chunk_hashes, chunk_hashes) for sequence in sequences), default=0)
+            * self._sizes.chunk
+        )
 
     def _choose_restore(
         self, request: AllocationRequest, chunk_hashes: Sequence[str], match: Match | None
@@ -197,7 +201,7 @@ class Admission:
     def _count_replacements(self, branch: Match | None) -> list[int]:
         """Return, for each layer group, the pages that a branch must give to the request running on its source."""
         counts = [0] * len(self._groups)
-        if branch is None or (running := branch.route.reservation) is None:
+        if branch is None or (running := branch.sequence.reservation) is None:
             return counts
         for group_id in self._accounting.window_group_ids:
             first = max(self._accounting.first_shared_page(branch, group_id), running.first_own_page)
@@ -207,25 +211,25 @@ class Admission:
         return counts
 
     def _give_replacements(self, branch: Match, counts: Sequence[int]) -> None:
-        if running := branch.route.reservation:
+        if running := branch.sequence.reservation:
             for spare, pages in zip(running.spare, self._accounting.allocate(counts), strict=True):
                 spare.extend(pages)
 
     # --- Evicting ---
 
-    def _make_room(self, needed: Sequence[int], keep: Route | None, now_s: float) -> None:
-        """Evict routes other than `keep` until each layer group has its `needed` pages free."""
+    def _make_room(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> None:
+        """Evict sequences other than `keep` until each layer group has its `needed` pages free."""
         accounting = self._accounting
         for victim in self._plan_eviction(needed, keep, now_s):
-            route, group_id = victim.route, victim.group_id
+            sequence, group_id = victim.sequence, victim.group_id
             if group_id is None:
-                accounting.evict(route, victim.reason)
+                accounting.evict(sequence, victim.reason)
             else:
-                discarded = accounting.trim_window(route, group_id, accounting.first_window_page(route, group_id))
+                discarded = accounting.trim_window(sequence, group_id, accounting.first_window_page(sequence, group_id))
                 accounting.evicted_pages[victim.reason] += discarded
-                accounting.sync(route)
+                accounting.sync(sequence)
 
-    def _plan_eviction(self, needed: Sequence[int], keep: Route | None, now_s: float) -> list[_Victim]:
+    def _plan_eviction(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> list[_Victim]:
         """Simulate evictions until they free enough pages, so that a request that cannot fit evicts nothing."""
         allocators = self._accounting.allocators
         missing = [count - allocator.num_free for count, allocator in zip(needed, allocators, strict=True)]
@@ -233,7 +237,7 @@ class Admission:
             return []
         plan: list[_Victim] = []
         removed_refs: Counter[tuple[int, int]] = Counter()
-        trimmed_to: dict[tuple[Route, int], int] = {}
+        trimmed_to: dict[tuple[CachedSequence, int], int] = {}
         for victim in self._candidates(tuple(missing), keep, now_s):
             plan.append(victim)
             for group_id, page in self._pages_of(victim, trimmed_to):
@@ -249,58 +253,60 @@ class Admission:
             {allocator.group: allocator.num_evictable for allocator in allocators},
         )
 
-    def _candidates(self, missing: Sequence[int], keep: Route | None, now_s: float) -> Iterator[_Victim]:
+    def _candidates(self, missing: Sequence[int], keep: CachedSequence | None, now_s: float) -> Iterator[_Victim]:
         """Yield the possible evictions in order of preference. Those that lose pending checkpoints come last."""
-        routes = [route for route in self._accounting.routes.values() if route is not keep]
-        idle = eviction_order((route for route in routes if not route.in_use), now_s, self._reload_cost)
-        yield from (_Victim(route, EvictionReason.CAPACITY) for route in idle if not route.pending_checkpoints)
+        sequences = [sequence for sequence in self._accounting.sequences.values() if sequence is not keep]
+        idle = eviction_order((sequence for sequence in sequences if not sequence.in_use), now_s, self._reload_cost)
+        yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
         short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
-        for route in routes:
-            if route.pending_checkpoints and route.reservation is None and route.lease is None:
-                yield from (_Victim(route, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
-        yield from (_Victim(route, EvictionReason.PRESSURE) for route in idle if route.pending_checkpoints)
+        for sequence in sequences:
+            if sequence.pending_checkpoints and sequence.reservation is None and sequence.lease is None:
+                yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
+        yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
 
-    def _pages_of(self, victim: _Victim, trimmed_to: dict[tuple[Route, int], int]) -> Iterator[tuple[int, int]]:
+    def _pages_of(
+        self, victim: _Victim, trimmed_to: dict[tuple[CachedSequence, int], int]
+    ) -> Iterator[tuple[int, int]]:
         """Yield each (group id, page) that an eviction would unmap. `trimmed_to` tracks the plan's earlier trims."""
-        route = victim.route
-        for group_id, table in enumerate(route.tables):
-            start = max(route.first_mapped[group_id], trimmed_to.get((route, group_id), 0))
+        sequence = victim.sequence
+        for group_id, table in enumerate(sequence.tables):
+            start = max(sequence.first_mapped[group_id], trimmed_to.get((sequence, group_id), 0))
             if victim.group_id is None:
                 yield from ((group_id, page) for page in table[start:])
             elif victim.group_id == group_id:
-                end = trimmed_to[route, group_id] = self._accounting.first_window_page(route, group_id)
+                end = trimmed_to[sequence, group_id] = self._accounting.first_window_page(sequence, group_id)
                 yield from ((group_id, page) for page in table[start:end])
 
     # --- Reusing a prefix that is computed after admission ---
 
     def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
         """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet."""
-        route, chunk = reservation.route, self._sizes.chunk
-        hashes = route.chunk_hashes[: (len(route.tokens) - 1) // chunk]
-        leader, num_chunks, end = None, route.end // chunk, 0
+        sequence, chunk = reservation.sequence, self._sizes.chunk
+        hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
+        leader, num_chunks, end = None, sequence.end // chunk, 0
         for assignment, earlier in self._accounting.reservations.items():
             if earlier is reservation or num_chunks >= len(hashes):
                 break
-            other = earlier.route
+            other = earlier.sequence
             if len(other.chunk_hashes) <= num_chunks or other.chunk_hashes[num_chunks] != hashes[num_chunks]:
                 continue  # It shares no more chunks than the best leader so far.
             shared_chunks = common_chunks(other.chunk_hashes, hashes)
-            shared_end = self._extend_by_common_pages(route, other, shared_chunks * chunk)
+            shared_end = self._extend_by_common_pages(sequence, other, shared_chunks * chunk)
             if other.end < shared_end and assignment not in ignore:
                 leader, num_chunks, end = assignment, shared_chunks, shared_end
         if leader is None:
             return None
-        match = self._find_prefix(route.namespace, route.tokens, route.chunk_hashes)
+        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match and match.end >= end:
             return None
-        parent, tail = hashes[num_chunks - 1], route.tokens[num_chunks * chunk : end]
+        parent, tail = hashes[num_chunks - 1], sequence.tokens[num_chunks * chunk : end]
         return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
 
     def switch_to_longer_prefix(self, reservation: Reservation) -> None:
         """Rebase a request that has not started onto a longer cached prefix, if that needs no eviction."""
-        accounting, route = self._accounting, reservation.route
-        match = self._find_prefix(route.namespace, route.tokens, route.chunk_hashes)
-        if match is None or match.end <= route.end or match.route is route:
+        accounting, sequence = self._accounting, reservation.sequence
+        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
+        if match is None or match.end <= sequence.end or match.sequence is sequence:
             return
         replacements = self._count_replacements(match)
         if any(
@@ -312,19 +318,19 @@ class Admission:
         first_own_page = match.end // self._sizes.page
         for group_id, group in enumerate(self._groups):
             # The request's own pages become spares again. The pages that it only shared do not.
-            accounting.truncate(route, group_id, reservation.first_own_page, recycle_to=reservation)
-            accounting.truncate(route, group_id, 0)
+            accounting.truncate(sequence, group_id, reservation.first_own_page, recycle_to=reservation)
+            accounting.truncate(sequence, group_id, 0)
             needed = self._sizes.pages_to_reserve(group.window, first_own_page, reservation.max_end)
             accounting.free_spares(reservation, group_id, keep=needed)
         reservation.first_own_page = first_own_page
         accounting.share_prefix(reservation, match)
         accounting.map_full_attention_pages(reservation)
-        accounting.sync(route)
+        accounting.sync(sequence)
 
-    def _extend_by_common_pages(self, route: Route, other: Route, end: int) -> int:
-        """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `route`."""
+    def _extend_by_common_pages(self, sequence: CachedSequence, other: CachedSequence, end: int) -> int:
+        """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `sequence`."""
         page = self._sizes.page
-        while end + page < len(route.tokens) and route.tokens[end : end + page] == other.tokens[end : end + page]:
+        while end + page < len(sequence.tokens) and sequence.tokens[end : end + page] == other.tokens[end : end + page]:
             end += page
         return end
 

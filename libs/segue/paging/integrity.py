@@ -7,25 +7,33 @@ from collections.abc import Iterator
 
 from segue.paging.accounting import PageAccounting
 from segue.paging.allocator import PageState
-from segue.paging.route import UNMAPPED, Route
+from segue.paging.sequence import UNMAPPED, CachedSequence
 
 
 def find_inconsistencies(accounting: PageAccounting) -> Iterator[str]:
     """Describe each disagreement between the allocators, page tables, reservations and prefix cache."""
-    yield from accounting.prefix_cache.find_inconsistencies(accounting.routes.values())
+    yield from accounting.prefix_cache.find_inconsistencies(accounting.sequences.values())
     for group_id, allocator in enumerate(accounting.allocators):
         yield from allocator.find_inconsistencies()
         yield from _check_pages(accounting, group_id)
-    for route in accounting.routes.values():
-        yield from (f"route {route.id} {problem}" for problem in _check_route(accounting, route))
+    for sequence in accounting.sequences.values():
+        yield from (f"sequence {sequence.id} {problem}" for problem in _check_sequence(accounting, sequence))
 
 
 def _check_pages(accounting: PageAccounting, group_id: int) -> Iterator[str]:
     """Compare each page's counts and state with its actual users."""
-    allocator, routes = accounting.allocators[group_id], accounting.routes.values()
-    refs = Counter(page for route in routes for page in route.mapped_pages(group_id))
-    protected_refs = Counter(page for route in routes if route.protected for page in route.mapped_pages(group_id))
-    leased = [part for route in routes if route.lease for part in route.lease.groups if part.group == allocator.group]
+    allocator, sequences = accounting.allocators[group_id], accounting.sequences.values()
+    refs = Counter(page for sequence in sequences for page in sequence.mapped_pages(group_id))
+    protected_refs = Counter(
+        page for sequence in sequences if sequence.protected for page in sequence.mapped_pages(group_id)
+    )
+    leased = [
+        part
+        for sequence in sequences
+        if sequence.lease
+        for part in sequence.lease.groups
+        if part.group == allocator.group
+    ]
     pins = Counter(page for part in leased for page in part.pages)
     spares: Counter[int] = Counter()
     for reservation in accounting.reservations.values():
@@ -52,20 +60,22 @@ def _state_allows(state: PageState, refs: int, spares: int, pins: int) -> bool:
     return refs > 0 and not spares
 
 
-def _check_route(accounting: PageAccounting, route: Route) -> Iterator[str]:
-    """Check that a route (a cached token sequence) has valid pages for its computed tokens, and no stray ones."""
-    reservation, length = route.reservation, accounting.sizes.num_pages(route.end)
-    if route.protected != route.in_use:
-        yield f"has protected={route.protected} but in_use={route.in_use}"
+def _check_sequence(accounting: PageAccounting, sequence: CachedSequence) -> Iterator[str]:
+    """Check that a cached sequence has valid pages for its computed tokens, and no stray ones."""
+    reservation, length = sequence.reservation, accounting.sizes.num_pages(sequence.end)
+    if sequence.protected != sequence.in_use:
+        yield f"has protected={sequence.protected} but in_use={sequence.in_use}"
     if reservation and (
-        accounting.reservations.get(reservation.assignment) is not reservation or reservation.route is not route
+        accounting.reservations.get(reservation.assignment) is not reservation or reservation.sequence is not sequence
     ):
         yield "has a stale reservation"
     copy_targets = {(copy.group, copy.target) for copy in reservation.copies} if reservation else set()
-    for allocator, table, first_mapped in zip(accounting.allocators, route.tables, route.first_mapped, strict=True):
+    for allocator, table, first_mapped in zip(
+        accounting.allocators, sequence.tables, sequence.first_mapped, strict=True
+    ):
         group = allocator.group
         if len(table) < length or (reservation is None and len(table) > length):
-            yield f"has {len(table)} pages of {group} for {route.end} tokens"
+            yield f"has {len(table)} pages of {group} for {sequence.end} tokens"
         if any(page != UNMAPPED for page in table[:first_mapped]):
             yield f"maps pages of {group} below index {first_mapped}"
         for page in table[first_mapped:length]:

@@ -8,8 +8,8 @@ One assignment (an attempt to run a request) makes these calls:
     prepare, computed, append_tokens            before and after each step
     release                                     frees the unused pages
 
-The computed tokens stay cached as a *route* until they are evicted. `append_tokens` and `release` announce the ranges
-that are ready to be stored. The checkpointer may `lease` each range to copy it, and must `settle_checkpoint` it.
+The computed tokens stay cached as a `CachedSequence` until they are evicted. `append_tokens` and `release` announce the
+ranges that are ready to be stored. The checkpointer may `lease` each range to copy it, and must `settle_checkpoint` it.
 
 The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
 lock and does no I/O. Times are seconds on any monotonic clock.
@@ -34,7 +34,7 @@ from segue.paging.integrity import find_inconsistencies
 from segue.paging.prefix_cache import PrefixChanges
 from segue.paging.ranges import CheckpointRange
 from segue.paging.restore import RestoreTracker
-from segue.paging.route import Lease, Reservation, Route
+from segue.paging.sequence import CachedSequence, Lease, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages, GroupPages, JobStart
 
@@ -75,7 +75,7 @@ class PagePool:
     # --- Reservations ---
 
     def reserve(self, assignment: AssignmentId, request: AllocationRequest, now_s: float) -> Allocation:
-        """Reserve every page that a request can need, evicting idle routes if necessary. A failure changes nothing.
+        """Reserve every page that a request can need, evicting idle sequences if necessary. A failure changes nothing.
 
         Raises:
             InsufficientPagesError: If eviction cannot free enough pages.
@@ -93,36 +93,36 @@ class PagePool:
         """
         with self._lock:
             accounting, reservation = self._accounting, self._reservation(assignment)
-            route = reservation.route
-            added_nothing = not reservation.in_place and route.end == reservation.cached_tokens
+            sequence = reservation.sequence
+            added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
             accounting.finish_copies(reservation)
             del accounting.reservations[assignment]
-            accounting.index_progress(route)
-            route.end = route.known_end
-            del route.tokens[route.end :]
-            del route.chunk_hashes[route.end // self.sizes.chunk :]
-            route.reservation, route.last_used_s, route.may_backfill = None, now_s, True
+            accounting.index_progress(sequence)
+            sequence.end = sequence.known_end
+            del sequence.tokens[sequence.end :]
+            del sequence.chunk_hashes[sequence.end // self.sizes.chunk :]
+            sequence.reservation, sequence.last_used_s, sequence.may_backfill = None, now_s, True
             for group_id in range(len(self.groups)):
-                accounting.truncate(route, group_id, self.sizes.num_pages(route.end))
+                accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
                 accounting.free_spares(reservation, group_id)
-            if added_nothing or route.end == 0:
-                accounting.evict(route, EvictionReason.UNUSED)
+            if added_nothing or sequence.end == 0:
+                accounting.evict(sequence, EvictionReason.UNUSED)
                 return ()
-            ranges = (*self._announce_chunks(route, assignment), *self._announce_tail(route, assignment))
-            self._prefix_cache.add_turn_end(route)
-            accounting.trim_idle_route(route)
-            accounting.sync(route)
-            self._prefix_cache.touch(route)
+            ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
+            self._prefix_cache.add_turn_end(sequence)
+            accounting.trim_idle_sequence(sequence)
+            accounting.sync(sequence)
+            self._prefix_cache.touch(sequence)
             return ranges
 
     def discard(self, assignment: AssignmentId, now_s: float) -> None:
         """Release a reservation without caching or checkpointing its tokens."""
         with self._lock:
-            route = self._reservation(assignment).route
+            sequence = self._reservation(assignment).sequence
             for token_range in self.release(assignment, now_s):
                 self.settle_checkpoint(token_range, durable=False)
-            if route.id in self._accounting.routes and not route.in_use:
-                self._accounting.evict(route, EvictionReason.UNUSED)
+            if sequence.id in self._accounting.sequences and not sequence.in_use:
+                self._accounting.evict(sequence, EvictionReason.UNUSED)
 
     def _reservation(self, assignment: AssignmentId) -> Reservation:
         reservation = self._accounting.reservations.get(assignment)
@@ -152,7 +152,7 @@ class PagePool:
         with self._lock:
             reservation = self._reservation(assignment)
             self._restores.finish(reservation, end)
-            return reservation.route.end
+            return reservation.sequence.end
 
     # --- Prefill coalescing ---
 
@@ -185,7 +185,7 @@ class PagePool:
     def job_pages(self, assignment: AssignmentId) -> ReservedPages:
         """Return the step loop's handle to a reservation."""
         with self._lock:
-            tables = zip(self.groups, self._reservation(assignment).route.tables, strict=True)
+            tables = zip(self.groups, self._reservation(assignment).sequence.tables, strict=True)
             return ReservedPages(self, assignment, {group.name: table for group, table in tables})
 
     def begin(self, assignment: AssignmentId) -> JobStart:
@@ -194,7 +194,7 @@ class PagePool:
             reservation = self._reservation(assignment)
             if reservation.can_switch_prefix:
                 self._admission.switch_to_longer_prefix(reservation)
-            return JobStart(reservation.route.end, tuple(reservation.copies))
+            return JobStart(reservation.sequence.end, tuple(reservation.copies))
 
     def prepare(self, assignment: AssignmentId, end: int) -> Sequence[str]:
         """Map the pages for a step that computes up to position `end`, and return the groups that gained pages."""
@@ -202,14 +202,14 @@ class PagePool:
             reservation = self._reservation(assignment)
             if end > reservation.max_end:
                 raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
-            first_mapped = list(reservation.route.first_mapped)
+            first_mapped = list(reservation.sequence.first_mapped)
             changed = []
             for group_id in self._accounting.window_group_ids:
                 if self._accounting.extend_window(reservation, group_id, end):
                     changed.append(self.groups[group_id].name)
                 self._accounting.free_surplus(reservation, group_id)
-            if reservation.route.first_mapped != first_mapped:
-                self._prefix_cache.update(reservation.route)
+            if reservation.sequence.first_mapped != first_mapped:
+                self._prefix_cache.update(reservation.sequence)
             return changed
 
     def computed(self, assignment: AssignmentId, end: int) -> None:
@@ -219,21 +219,21 @@ class PagePool:
             if reservation is None:
                 self.late_events += 1
                 return
-            route = reservation.route
+            sequence = reservation.sequence
             self._accounting.finish_copies(reservation)
-            for allocator, table in zip(self._accounting.allocators, route.tables, strict=True):
-                for page in table[route.end // self.sizes.page : self.sizes.num_pages(end)]:
+            for allocator, table in zip(self._accounting.allocators, sequence.tables, strict=True):
+                for page in table[sequence.end // self.sizes.page : self.sizes.num_pages(end)]:
                     if allocator.states[page] is PageState.RESERVED:
                         allocator.set_state(page, PageState.RESIDENT)
-            route.end = end
+            sequence.end = end
 
     def append_tokens(self, assignment: AssignmentId, tokens: Sequence[int] = ()) -> tuple[CheckpointRange, ...]:
         """Record a step's sampled tokens, if any, and return the chunks that have become ready to checkpoint."""
         with self._lock:
-            route = self._reservation(assignment).route
-            route.tokens.extend(tokens)
-            self._accounting.index_progress(route)
-            return self._announce_chunks(route, assignment)
+            sequence = self._reservation(assignment).sequence
+            sequence.tokens.extend(tokens)
+            self._accounting.index_progress(sequence)
+            return self._announce_chunks(sequence, assignment)
 
     # --- Checkpoints ---
 
@@ -241,50 +241,50 @@ class PagePool:
         """Pin the pages of a pending range until `end_lease`. Return None if it was evicted, superseded or settled.
 
         Raises:
-            PageStateError: If the route already has a lease. Reservations leave room for only one.
+            PageStateError: If the sequence already has a lease. Reservations leave room for only one.
         """
         with self._lock:
-            route, start, end = self._route_of_pending(token_range), token_range.start, token_range.end
-            if route is None or route.end < end:
+            sequence, start, end = self._sequence_of_pending(token_range), token_range.start, token_range.end
+            if sequence is None or sequence.end < end:
                 return None
-            if route.lease is not None:
-                raise PageStateError(f"route {route.id} is already leased; end that lease first")
+            if sequence.lease is not None:
+                raise PageStateError(f"sequence {sequence.id} is already leased; end that lease first")
             first, stop = start // self.sizes.page, self.sizes.num_pages(end)
             groups = tuple(
                 GroupPages(group.name, start, end, tuple(table[first:stop]))
-                for group, table, first_mapped in zip(self.groups, route.tables, route.first_mapped, strict=True)
+                for group, table, first_mapped in zip(self.groups, sequence.tables, sequence.first_mapped, strict=True)
                 if first_mapped <= first
             )
             for part in groups:
                 for page in part.pages:
                     self._accounting.pin(part.group, page)
-            route.lease = Lease(route, groups)
-            self._accounting.sync_protection(route)
-            return route.lease
+            sequence.lease = Lease(sequence, groups)
+            self._accounting.sync_protection(sequence)
+            return sequence.lease
 
     def end_lease(self, lease: Lease) -> None:
         """Unpin a lease's pages. A second call does nothing."""
         with self._lock:
-            if lease.route.lease is not lease:
+            if lease.sequence.lease is not lease:
                 return
-            lease.route.lease = None
+            lease.sequence.lease = None
             for part in lease.groups:
                 for page in part.pages:
                     self._accounting.unpin(part.group, page)
-            self._accounting.sync_protection(lease.route)
+            self._accounting.sync_protection(lease.sequence)
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""
         with self._lock:
-            route = self._route_of_pending(token_range)
-            if route is None:
+            sequence = self._sequence_of_pending(token_range)
+            if sequence is None:
                 return
-            del route.pending_checkpoints[token_range.start]
+            del sequence.pending_checkpoints[token_range.start]
             if durable:
-                route.durable_end = max(route.durable_end, token_range.end)
-            if route.reservation is None:
-                self._accounting.trim_idle_route(route)
-            self._accounting.sync(route)
+                sequence.durable_end = max(sequence.durable_end, token_range.end)
+            if sequence.reservation is None:
+                self._accounting.trim_idle_sequence(sequence)
+            self._accounting.sync(sequence)
 
     def take_evicted(self) -> list[CheckpointRange]:
         """Return the pending ranges that were evicted since the last call."""
@@ -294,65 +294,65 @@ class PagePool:
             return ranges
 
     def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
-        """Announce a route's ranges again from position 0, because a chunk before `failed` is missing from storage.
+        """Announce a sequence's ranges again from position 0, because a chunk before `failed` is missing from storage.
 
         Returns:
-            The ranges that are not already pending. Empty if the route was evicted, or was already backfilled since a
-            request last started or ended on it.
+            The ranges that are not already pending. Empty if the sequence was evicted, or was already backfilled since
+            a request last started or ended on it.
         """
         with self._lock:
-            route, chunk = self._accounting.routes.get(failed.route), self.sizes.chunk
+            sequence, chunk = self._accounting.sequences.get(failed.sequence_id), self.sizes.chunk
             # A pending range with the same start supersedes the failed one.
-            if route is None or not route.may_backfill or failed.start in route.pending_checkpoints:
+            if sequence is None or not sequence.may_backfill or failed.start in sequence.pending_checkpoints:
                 return []
-            route.may_backfill, route.durable_end = False, 0
+            sequence.may_backfill, sequence.durable_end = False, 0
             ranges = [
-                self._announce(route, failed.assignment, start, start + chunk)
-                for start in range(0, route.announced_end, chunk)
-                if start not in route.pending_checkpoints
+                self._announce(sequence, failed.assignment, start, start + chunk)
+                for start in range(0, sequence.announced_end, chunk)
+                if start not in sequence.pending_checkpoints
             ]
-            if route.announced_end not in route.pending_checkpoints:
-                route.announced_tail_end = 0
-                if route.reservation is None:  # Otherwise `release` announces the tail.
-                    ranges += self._announce_tail(route, failed.assignment)
+            if sequence.announced_end not in sequence.pending_checkpoints:
+                sequence.announced_tail_end = 0
+                if sequence.reservation is None:  # Otherwise `release` announces the tail.
+                    ranges += self._announce_tail(sequence, failed.assignment)
             return ranges
 
-    def _route_of_pending(self, token_range: CheckpointRange) -> Route | None:
-        route = self._accounting.routes.get(token_range.route)
-        return route if route and route.pending_checkpoints.get(token_range.start) == token_range else None
+    def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
+        sequence = self._accounting.sequences.get(token_range.sequence_id)
+        return sequence if sequence and sequence.pending_checkpoints.get(token_range.start) == token_range else None
 
-    def _announce_chunks(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+    def _announce_chunks(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
         ranges = []
-        while (end := route.announced_end + self.sizes.chunk) <= route.known_end:
-            ranges.append(self._announce(route, assignment, route.announced_end, end))
-            route.announced_end = end
+        while (end := sequence.announced_end + self.sizes.chunk) <= sequence.known_end:
+            ranges.append(self._announce(sequence, assignment, sequence.announced_end, end))
+            sequence.announced_end = end
         return tuple(ranges)
 
-    def _announce_tail(self, route: Route, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
-        """Announce the route's final partial chunk, unless it is too short or was announced before."""
-        start, end = self.sizes.chunk_start(route.end), route.end // TAIL_TOKENS * TAIL_TOKENS
-        if end <= max(start, route.announced_tail_end) or start != route.announced_end:
+    def _announce_tail(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        """Announce the sequence's final partial chunk, unless it is too short or was announced before."""
+        start, end = self.sizes.chunk_start(sequence.end), sequence.end // TAIL_TOKENS * TAIL_TOKENS
+        if end <= max(start, sequence.announced_tail_end) or start != sequence.announced_end:
             return ()
-        route.announced_tail_end = end
-        return (self._announce(route, assignment, start, end),)
+        sequence.announced_tail_end = end
+        return (self._announce(sequence, assignment, start, end),)
 
-    def _announce(self, route: Route, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
-        """Describe positions [start, end) of a route, and record them as a pending checkpoint."""
+    def _announce(self, sequence: CachedSequence, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
+        """Describe positions [start, end) of a sequence, and record them as a pending checkpoint."""
         index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
-        parent, tokens = route.parent_hash(index), tuple(route.tokens[start:end])
-        route.pending_checkpoints[start] = CheckpointRange(
-            route=route.id,
+        parent, tokens = sequence.parent_hash(index), tuple(sequence.tokens[start:end])
+        sequence.pending_checkpoints[start] = CheckpointRange(
+            sequence_id=sequence.id,
             assignment=assignment,
-            fingerprint=route.namespace.fingerprint,
-            owner=route.namespace.owner,
+            fingerprint=sequence.namespace.fingerprint,
+            owner=sequence.namespace.owner,
             parent=parent,
-            hash=node_hash(parent, tokens) if is_tail else route.chunk_hashes[index],
+            hash=node_hash(parent, tokens) if is_tail else sequence.chunk_hashes[index],
             start=start,
             end=end,
             tail=is_tail,
             tokens=tokens,
         )
-        return route.pending_checkpoints[start]
+        return sequence.pending_checkpoints[start]
 
     # --- Observation ---
 
@@ -378,12 +378,14 @@ class PagePool:
         with self._lock:
             self._accounting.index_all_progress()
             for reservation in self._accounting.reservations.values():
-                route = reservation.route
-                for index in range(route.end // self.sizes.chunk, len(route.chunk_hashes)):
-                    prefix_hash, end = route.chunk_hashes[index], (index + 1) * self.sizes.chunk
-                    remaining, closest = end - route.end, prefixes.get(prefix_hash)
+                sequence = reservation.sequence
+                for index in range(sequence.end // self.sizes.chunk, len(sequence.chunk_hashes)):
+                    prefix_hash, end = sequence.chunk_hashes[index], (index + 1) * self.sizes.chunk
+                    remaining, closest = end - sequence.end, prefixes.get(prefix_hash)
                     if prefix_hash not in self._prefix_cache and (closest is None or remaining < closest.remaining):
-                        prefixes[prefix_hash] = InflightPrefix(prefix_hash, end, route.namespace.fingerprint, remaining)
+                        prefixes[prefix_hash] = InflightPrefix(
+                            prefix_hash, end, sequence.namespace.fingerprint, remaining
+                        )
         return list(prefixes.values())
 
     def check_integrity(self) -> None:

@@ -1,10 +1,10 @@
 """Find the longest cached prefix of a prompt, and tell routers which prefixes are cached.
 
-A request can start from a route (a cached token sequence) at two kinds of position, provided that every sliding window
+A request can start from a cached sequence at two kinds of position, provided that every sliding window
 before that position is still mapped:
 
 - *Page boundaries*, keyed by the hash that a stored chunk ending there would have. Hashes cover the model and tenant.
-- *Turn ends*, where earlier requests on the route ended, so that a conversation's next turn recomputes nothing. They
+- *Turn ends*, where earlier requests on the sequence ended, so that a conversation's next turn recomputes nothing. They
   can lie inside a page, and are keyed by the hash of the last full chunk before them.
 
 A hash only finds candidates; the tokens are always compared.
@@ -22,28 +22,28 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from segue.continuation.chain import TAIL_TOKENS, node_hash
-from segue.paging.route import Route
+from segue.paging.sequence import CachedSequence
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
 
 MAX_ADVERTISED_PAGES = 8_192
 """At about 140 bytes each, page boundaries add at most 1.2 MB to a snapshot, which must fit a 4 MiB frame."""
 
-_RECENTLY_USED = -1  # Takes the place of a route id for the advertised page boundaries.
+_RECENTLY_USED = -1  # Takes the place of a sequence id for the advertised page boundaries.
 _JOURNAL_LENGTH = 16_384
 _MAX_TURN_ENDS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """A cached prefix: the first `end` tokens of `route`."""
+    """A cached prefix: the first `end` tokens of `sequence`."""
 
-    route: Route
+    sequence: CachedSequence
     end: int
 
     @property
     def extends_in_place(self) -> bool:
-        """Whether a request can append to the route itself instead of branching from it."""
-        return self.route.reservation is None and self.route.end == self.end
+        """Whether a request can append to the sequence itself instead of branching from it."""
+        return self.sequence.reservation is None and self.sequence.end == self.end
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +68,16 @@ class PrefixJournal:
     def __init__(self) -> None:
         self._version = 0
         self._log: deque[tuple[int, str]] = deque(maxlen=_JOURNAL_LENGTH)
-        # Hash -> route id -> (length, fingerprint). A prefix stays advertised while any route has it.
+        # Hash -> sequence id -> (length, fingerprint). A prefix stays advertised while any sequence has it.
         self._prefixes: dict[str, dict[int, tuple[int, str]]] = {}
 
-    def add(self, route_id: int, prefix_hash: str, end: int, fingerprint: str) -> None:
+    def add(self, sequence_id: int, prefix_hash: str, end: int, fingerprint: str) -> None:
         if prefix_hash not in self._prefixes:
             self._record_change(prefix_hash)
-        self._prefixes.setdefault(prefix_hash, {})[route_id] = (end, fingerprint)
+        self._prefixes.setdefault(prefix_hash, {})[sequence_id] = (end, fingerprint)
 
-    def remove(self, route_id: int, prefix_hash: str) -> None:
-        del self._prefixes[prefix_hash][route_id]
+    def remove(self, sequence_id: int, prefix_hash: str) -> None:
+        del self._prefixes[prefix_hash][sequence_id]
         if not self._prefixes[prefix_hash]:
             del self._prefixes[prefix_hash]
             self._record_change(prefix_hash)
@@ -99,17 +99,17 @@ class PrefixJournal:
 
 
 class PrefixCache:
-    """An index from prefix hashes to the routes that hold them. The caller holds the page pool's lock."""
+    """An index from prefix hashes to the sequences that hold them. The caller holds the page pool's lock."""
 
     def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
         self._groups = tuple(groups)
         self._sizes = sizes
         self.journal = PrefixJournal()
-        # Hash of a page boundary -> route id -> route.
-        self._pages: dict[str, dict[int, Route]] = {}
-        # Hash of the preceding chunk -> (route id, position) -> route.
-        self._turn_ends: dict[str, dict[tuple[int, int], Route]] = {}
-        # For routes whose window has moved: hash of the chunk before their first indexed page -> route ids.
+        # Hash of a page boundary -> sequence id -> sequence.
+        self._pages: dict[str, dict[int, CachedSequence]] = {}
+        # Hash of the preceding chunk -> (sequence id, position) -> sequence.
+        self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+        # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
         self._window_starts: dict[str, set[int]] = {}
         # Hashes of the advertised page boundaries, least recently used first.
         self._recent_pages: OrderedDict[str, None] = OrderedDict()
@@ -123,7 +123,7 @@ class PrefixCache:
     def find(self, root: str, tokens: Sequence[int], chunk_hashes: Sequence[str], max_tokens: int) -> Match | None:
         """Return the longest cached prefix of `tokens` that has at most `max_tokens` tokens.
 
-        Among equally long matches, a route that can be extended in place wins, and then the oldest route.
+        Among equally long matches, a sequence that can be extended in place wins, and then the oldest sequence.
 
         Args:
             root: The root hash of the model and tenant.
@@ -135,142 +135,144 @@ class PrefixCache:
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
             start, parent = index * chunk, chunk_hashes[index - 1] if index else root
             matches = [
-                Match(route, end)
-                for (_, end), route in self._turn_ends.get(parent, {}).items()
+                Match(sequence, end)
+                for (_, end), sequence in self._turn_ends.get(parent, {}).items()
                 if start < end <= min(max_tokens, start + chunk)
             ]
             # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
             # cached where a sliding window has moved past that start.
             if not index or parent in self._pages or parent in self._window_starts:
                 matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
-            for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.route.id)):
-                if match.route.tokens[: match.end] == list(tokens[: match.end]):
+            for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.sequence.id)):
+                if match.sequence.tokens[: match.end] == list(tokens[: match.end]):
                     return match
         return None
 
     def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
-        """Return the routes that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
+        """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
         for end in reversed(range(start, limit + 1, self._sizes.page)):
-            if routes := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
-                return [Match(route, end) for route in routes.values()]
+            if sequences := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
+                return [Match(sequence, end) for sequence in sequences.values()]
         return []
 
-    def _can_start_at(self, route: Route, position: int) -> bool:
-        return 0 < position <= route.known_end and all(
+    def _can_start_at(self, sequence: CachedSequence, position: int) -> bool:
+        return 0 < position <= sequence.known_end and all(
             first_mapped <= window_start(group.window, position) // self._sizes.page
-            for group, first_mapped in zip(self._groups, route.first_mapped, strict=True)
+            for group, first_mapped in zip(self._groups, sequence.first_mapped, strict=True)
         )
 
     # --- Updates ---
 
-    def update(self, route: Route) -> None:
-        """Reindex a route after it has grown or its sliding windows have moved."""
+    def update(self, sequence: CachedSequence) -> None:
+        """Reindex a sequence after it has grown or its sliding windows have moved."""
         page = self._sizes.page
-        count = route.known_end // page
-        for index in range(len(route.page_hashes), count):
-            route.page_hashes.append(self._prefix_hash(route, (index + 1) * page))
-        first = bisect_left(range(count), True, key=lambda index: self._can_start_at(route, (index + 1) * page))
-        self._set_indexed_pages(route, range(first, count))
-        for end in [end for end in route.turn_ends if not self._can_start_at(route, end)]:
-            self._remove_turn_end(route, end)
+        count = sequence.known_end // page
+        for index in range(len(sequence.page_hashes), count):
+            sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
+        first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
+        self._set_indexed_pages(sequence, range(first, count))
+        for end in [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]:
+            self._remove_turn_end(sequence, end)
 
-    def touch(self, route: Route) -> None:
-        """Mark a route's page boundaries as recently used. The earliest, which are shared most often, expire last."""
-        for index in reversed(route.indexed_pages):
-            self._advertise_page(route, index)
+    def touch(self, sequence: CachedSequence) -> None:
+        """Mark a sequence's page boundaries as recently used. The earliest are shared most, so they expire last."""
+        for index in reversed(sequence.indexed_pages):
+            self._advertise_page(sequence, index)
 
-    def remove(self, route: Route) -> None:
-        self._set_indexed_pages(route, range(0))
-        for end in list(route.turn_ends):
-            self._remove_turn_end(route, end)
+    def remove(self, sequence: CachedSequence) -> None:
+        self._set_indexed_pages(sequence, range(0))
+        for end in list(sequence.turn_ends):
+            self._remove_turn_end(sequence, end)
 
-    def add_turn_end(self, route: Route) -> None:
-        """Index the route's current end, and also the last position before it that a router can name by hash."""
-        for end in {route.end, route.end // TAIL_TOKENS * TAIL_TOKENS}:
-            if end % self._sizes.chunk and end not in route.turn_ends and self._can_start_at(route, end):
-                route.turn_ends.add(end)
-                self._turn_ends.setdefault(self._last_chunk_hash(route, end), {})[route.id, end] = route
+    def add_turn_end(self, sequence: CachedSequence) -> None:
+        """Index the sequence's current end, and also the last position before it that a router can name by hash."""
+        for end in {sequence.end, sequence.end // TAIL_TOKENS * TAIL_TOKENS}:
+            if end % self._sizes.chunk and end not in sequence.turn_ends and self._can_start_at(sequence, end):
+                sequence.turn_ends.add(end)
+                self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
                 if end % TAIL_TOKENS == 0:
-                    self.journal.add(route.id, self._prefix_hash(route, end), end, route.namespace.fingerprint)
-        for end in sorted(route.turn_ends)[:-_MAX_TURN_ENDS]:
-            self._remove_turn_end(route, end)
+                    self.journal.add(sequence.id, self._prefix_hash(sequence, end), end, sequence.namespace.fingerprint)
+        for end in sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]:
+            self._remove_turn_end(sequence, end)
 
-    def _remove_turn_end(self, route: Route, end: int) -> None:
-        parent = self._last_chunk_hash(route, end)
-        route.turn_ends.remove(end)
-        del self._turn_ends[parent][route.id, end]
+    def _remove_turn_end(self, sequence: CachedSequence, end: int) -> None:
+        parent = self._last_chunk_hash(sequence, end)
+        sequence.turn_ends.remove(end)
+        del self._turn_ends[parent][sequence.id, end]
         if not self._turn_ends[parent]:
             del self._turn_ends[parent]
         if end % TAIL_TOKENS == 0:
-            self.journal.remove(route.id, self._prefix_hash(route, end))
+            self.journal.remove(sequence.id, self._prefix_hash(sequence, end))
 
-    def _set_indexed_pages(self, route: Route, new: range) -> None:
-        """Index exactly these page table indices of the route, in time proportional to the change."""
-        old, page = route.indexed_pages, self._sizes.page
+    def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
+        """Index exactly these page table indices of the sequence, in time proportional to the change."""
+        old, page = sequence.indexed_pages, self._sizes.page
         if old and old.start:
-            parent = self._last_chunk_hash(route, (old.start + 1) * page)
-            self._window_starts[parent].remove(route.id)
+            parent = self._last_chunk_hash(sequence, (old.start + 1) * page)
+            self._window_starts[parent].remove(sequence.id)
             if not self._window_starts[parent]:
                 del self._window_starts[parent]
         if new and new.start:
-            self._window_starts.setdefault(self._last_chunk_hash(route, (new.start + 1) * page), set()).add(route.id)
+            self._window_starts.setdefault(self._last_chunk_hash(sequence, (new.start + 1) * page), set()).add(
+                sequence.id
+            )
         for index in _range_difference(old, new):
-            self._remove_page(route, index)
+            self._remove_page(sequence, index)
         for index in _range_difference(new, old):
-            self._pages.setdefault(route.page_hashes[index], {})[route.id] = route
-            self._advertise_page(route, index)
-        route.indexed_pages = new
+            self._pages.setdefault(sequence.page_hashes[index], {})[sequence.id] = sequence
+            self._advertise_page(sequence, index)
+        sequence.indexed_pages = new
 
-    def _advertise_page(self, route: Route, index: int) -> None:
-        prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
+    def _advertise_page(self, sequence: CachedSequence, index: int) -> None:
+        prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
         if end % self._sizes.chunk == 0:
-            self.journal.add(route.id, prefix_hash, end, route.namespace.fingerprint)
+            self.journal.add(sequence.id, prefix_hash, end, sequence.namespace.fingerprint)
         elif prefix_hash in self._recent_pages:
             self._recent_pages.move_to_end(prefix_hash)
-        elif index < MAX_ADVERTISED_PAGES:  # A longer route would push out its own pages on every use.
+        elif index < MAX_ADVERTISED_PAGES:  # A longer sequence would push out its own pages on every use.
             self._recent_pages[prefix_hash] = None
-            self.journal.add(_RECENTLY_USED, prefix_hash, end, route.namespace.fingerprint)
+            self.journal.add(_RECENTLY_USED, prefix_hash, end, sequence.namespace.fingerprint)
             if len(self._recent_pages) > MAX_ADVERTISED_PAGES:
                 self.journal.remove(_RECENTLY_USED, self._recent_pages.popitem(last=False)[0])
 
-    def _remove_page(self, route: Route, index: int) -> None:
-        prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
-        routes = self._pages[prefix_hash]
-        del routes[route.id]
-        if not routes:
+    def _remove_page(self, sequence: CachedSequence, index: int) -> None:
+        prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
+        sequences = self._pages[prefix_hash]
+        del sequences[sequence.id]
+        if not sequences:
             del self._pages[prefix_hash]
         if end % self._sizes.chunk == 0:
-            self.journal.remove(route.id, prefix_hash)
-        elif not routes and prefix_hash in self._recent_pages:
+            self.journal.remove(sequence.id, prefix_hash)
+        elif not sequences and prefix_hash in self._recent_pages:
             del self._recent_pages[prefix_hash]
             self.journal.remove(_RECENTLY_USED, prefix_hash)
 
-    def _last_chunk_hash(self, route: Route, position: int) -> str:
-        return route.parent_hash(position // self._sizes.chunk)
+    def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
+        return sequence.parent_hash(position // self._sizes.chunk)
 
-    def _prefix_hash(self, route: Route, end: int) -> str:
+    def _prefix_hash(self, sequence: CachedSequence, end: int) -> str:
         start = self._sizes.chunk_start(end - 1)
-        return node_hash(self._last_chunk_hash(route, start), route.tokens[start:end])
+        return node_hash(self._last_chunk_hash(sequence, start), sequence.tokens[start:end])
 
     # --- Integrity ---
 
-    def find_inconsistencies(self, routes: Collection[Route]) -> Iterator[str]:
-        """Describe each difference between the index and the routes."""
-        expected_pages: dict[str, dict[int, Route]] = {}
-        expected_turn_ends: dict[str, dict[tuple[int, int], Route]] = {}
-        for route in routes:
-            for index in route.indexed_pages:
-                prefix_hash, end = route.page_hashes[index], (index + 1) * self._sizes.page
-                expected_pages.setdefault(prefix_hash, {})[route.id] = route
-                wrong_hash = end % self._sizes.chunk == 0 and self._last_chunk_hash(route, end) != prefix_hash
-                if wrong_hash or not self._can_start_at(route, end):
-                    yield f"route {route.id} is indexed at {end} but cannot be continued there"
-            for end in route.turn_ends:
-                expected_turn_ends.setdefault(self._last_chunk_hash(route, end), {})[route.id, end] = route
-                if not self._can_start_at(route, end):
-                    yield f"route {route.id} has a turn end at {end} but cannot be continued there"
+    def find_inconsistencies(self, sequences: Collection[CachedSequence]) -> Iterator[str]:
+        """Describe each difference between the index and the sequences."""
+        expected_pages: dict[str, dict[int, CachedSequence]] = {}
+        expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+        for sequence in sequences:
+            for index in sequence.indexed_pages:
+                prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
+                expected_pages.setdefault(prefix_hash, {})[sequence.id] = sequence
+                wrong_hash = end % self._sizes.chunk == 0 and self._last_chunk_hash(sequence, end) != prefix_hash
+                if wrong_hash or not self._can_start_at(sequence, end):
+                    yield f"sequence {sequence.id} is indexed at {end} but cannot be continued there"
+            for end in sequence.turn_ends:
+                expected_turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+                if not self._can_start_at(sequence, end):
+                    yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
         if (self._pages, self._turn_ends) != (expected_pages, expected_turn_ends):
-            yield "the prefix cache and the routes list different positions"
+            yield "the prefix cache and the sequences list different positions"
         if not self._recent_pages.keys() <= self._pages.keys():
             yield "a page is advertised but not cached"
 

@@ -12,7 +12,7 @@ class CheckpointRange:
     """One chunk of computed KV cache that is ready to be stored. It does not keep its pages from being evicted.
 
     Attributes:
-        route: Id of the cached token sequence that the range belongs to. Ids are never reused.
+        sequence_id: The cached sequence that the range belongs to. Ids are never reused.
         assignment: The request attempt that computed the range.
         fingerprint: The model's fingerprint.
         owner: The tenant's component in object keys.
@@ -25,7 +25,7 @@ class CheckpointRange:
         traceparent: The request's W3C trace context, or empty. The request may end before its checkpoint starts.
     """
 
-    route: int
+    sequence_id: int
     assignment: AssignmentId
     fingerprint: str
     owner: str

@@ -38,6 +38,7 @@ from .route import OnClosed, Route
 from .tunnel import Handlers, Side, Tunnel
 
 __all__ = [
+    "EXPECTED_ENDS",
     "Carrier",
     "CarrierLostError",
     "ChannelFullError",
@@ -47,7 +48,6 @@ __all__ = [
     "CorruptFrameError",
     "Counters",
     "Degraded",
-    "EXPECTED_ENDS",
     "FrameKind",
     "Handlers",
     "Health",

@@ -17,7 +17,7 @@ from segue.paging.admission import AllocationRequest
 from segue.paging.eviction import ReloadCostFunction, default_reload_cost
 from segue.paging.pool import PagePool, ReservedPages
 from segue.paging.ranges import CheckpointRange
-from segue.paging.route import UNMAPPED, Namespace
+from segue.paging.sequence import UNMAPPED, Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages
 

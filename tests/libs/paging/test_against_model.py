@@ -14,20 +14,20 @@ from dataclasses import dataclass, field
 import pytest
 
 from segue.paging.errors import InsufficientPagesError
-from segue.paging.route import Namespace
+from segue.paging.sequence import Namespace
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job
 
 PAGE = 16
 
 
 @dataclass(eq=False)
-class ModelRoute:
+class ModelSequence:
     """A cached sequence. `tokens` are its computed tokens, and each page is a unique object."""
 
     namespace: Namespace
     tokens: list[int]
     pages: list[object]
-    copy_source: ModelRoute | None
+    copy_source: ModelSequence | None
     running: bool = True
     has_computed: bool = False
     last_used_s: float = 0.0
@@ -41,61 +41,61 @@ class ModelRoute:
 
 
 class ModelPool:
-    """Assumes that every checkpoint is dropped at once. `routes` is in order of creation, which breaks all ties."""
+    """Assumes that every checkpoint is dropped at once. `sequences` is in order of creation, which breaks all ties."""
 
     def __init__(self, total_pages: int) -> None:
         self.total_pages = total_pages
-        self.routes: list[ModelRoute] = []
+        self.sequences: list[ModelSequence] = []
 
     def free_pages(self, also_used: Sequence[object] = ()) -> int:
-        return self.total_pages - len({page for route in self.routes for page in route.pages}.union(also_used))
+        return self.total_pages - len({page for sequence in self.sequences for page in sequence.pages}.union(also_used))
 
     def reserve(
         self, namespace: Namespace, prompt: list[int], max_new_tokens: int, now_s: float, max_cached: int
-    ) -> ModelRoute | None:
+    ) -> ModelSequence | None:
         matches = [
-            (route, end)
-            for route in self.routes
-            for end in {*range(PAGE, len(route.tokens) + 1, PAGE), *route.turn_ends}
-            if route.namespace == namespace and end <= max_cached and route.tokens[:end] == prompt[:end]
+            (sequence, end)
+            for sequence in self.sequences
+            for end in {*range(PAGE, len(sequence.tokens) + 1, PAGE), *sequence.turn_ends}
+            if sequence.namespace == namespace and end <= max_cached and sequence.tokens[:end] == prompt[:end]
         ]
         source, cached = max(matches, key=lambda match: (match[1], match[0].can_extend(match[1])), default=(None, 0))
         if source and source.can_extend(cached):
-            route = source
+            sequence = source
         else:
             shared = source.pages[: cached // PAGE] if source else []
-            route = ModelRoute(namespace, prompt[:cached], shared, copy_source=source if cached % PAGE else None)
-        needed = math.ceil((len(prompt) + max_new_tokens - 1) / PAGE) - len(route.pages)
-        if not self._make_room(route, needed, now_s):
+            sequence = ModelSequence(namespace, prompt[:cached], shared, copy_source=source if cached % PAGE else None)
+        needed = math.ceil((len(prompt) + max_new_tokens - 1) / PAGE) - len(sequence.pages)
+        if not self._make_room(sequence, needed, now_s):
             whole_pages = cached // PAGE * PAGE
             return self.reserve(namespace, prompt, max_new_tokens, now_s, whole_pages) if cached % PAGE else None
-        route.running = True
-        route.pages += [object() for _ in range(needed)]
-        if route is not source:
-            self.routes.append(route)
-        return route
+        sequence.running = True
+        sequence.pages += [object() for _ in range(needed)]
+        if sequence is not source:
+            self.sequences.append(sequence)
+        return sequence
 
-    def _make_room(self, route: ModelRoute, needed: int, now_s: float) -> bool:
-        protected = {route, route.copy_source, *(other.copy_source for other in self.routes)}
-        idle = [other for other in self.routes if not other.running and other not in protected]
+    def _make_room(self, sequence: ModelSequence, needed: int, now_s: float) -> bool:
+        protected = {sequence, sequence.copy_source, *(other.copy_source for other in self.sequences)}
+        idle = [other for other in self.sequences if not other.running and other not in protected]
         idle.sort(key=lambda other: -other.eviction_score(now_s))
-        before = list(self.routes)
-        while self.free_pages(route.pages) < needed:
+        before = list(self.sequences)
+        while self.free_pages(sequence.pages) < needed:
             if not idle:
-                self.routes = before
+                self.sequences = before
                 return False
-            self.routes.remove(idle.pop(0))
+            self.sequences.remove(idle.pop(0))
         return True
 
-    def release(self, route: ModelRoute, now_s: float) -> None:
-        if not route.has_computed:
-            self.routes.remove(route)
+    def release(self, sequence: ModelSequence, now_s: float) -> None:
+        if not sequence.has_computed:
+            self.sequences.remove(sequence)
             return
-        end = len(route.tokens)
-        route.running, route.last_used_s = False, now_s
-        del route.pages[math.ceil(end / PAGE) :]
-        route.turn_ends |= {position for position in (end, end // 16 * 16) if position % 256}
-        route.turn_ends = set(sorted(route.turn_ends)[-16:])
+        end = len(sequence.tokens)
+        sequence.running, sequence.last_used_s = False, now_s
+        del sequence.pages[math.ceil(end / PAGE) :]
+        sequence.turn_ends |= {position for position in (end, end // 16 * 16) if position % 256}
+        sequence.turn_ends = set(sorted(sequence.turn_ends)[-16:])
 
 
 def random_prompt(rng: random.Random) -> list[int]:
@@ -108,33 +108,33 @@ def test_the_pool_agrees_with_the_model(seed: int) -> None:
     rng = random.Random(seed)
     total_pages = rng.choice([50, 90, 160])
     engine, model = FakeEngine(pages=total_pages), ModelPool(total_pages)
-    routes: dict[Job, ModelRoute] = {}
+    sequences: dict[Job, ModelSequence] = {}
     admitted = cache_hits = 0
     for _ in range(220):
-        if not routes or rng.random() < 0.45:
+        if not sequences or rng.random() < 0.45:
             namespace, prompt = rng.choice([TENANT, OTHER_TENANT]), random_prompt(rng)
-            if routes and rng.random() < 0.2:
+            if sequences and rng.random() < 0.2:
                 prompt = [*rng.choice(engine.jobs).tokens, 77]
             max_new_tokens = rng.choice([1, 20, 200])
-            route = model.reserve(namespace, prompt, max_new_tokens, engine.now_s + 1, len(prompt) - 1)
-            if route is None:
+            sequence = model.reserve(namespace, prompt, max_new_tokens, engine.now_s + 1, len(prompt) - 1)
+            if sequence is None:
                 with pytest.raises(InsufficientPagesError):
                     engine.reserve(prompt, max_new_tokens, namespace)
                 continue
             job = engine.reserve(prompt, max_new_tokens, namespace)
-            assert job.end == len(route.tokens)
+            assert job.end == len(sequence.tokens)
             engine.begin(job)
-            routes[job] = route
+            sequences[job] = sequence
             admitted += 1
             cache_hits += job.end > 0
         elif rng.random() < 0.6:
-            job, route = rng.choice(list(routes.items()))
+            job, sequence = rng.choice(list(sequences.items()))
             engine.run_until(job, min(job.end + rng.randint(1, 300), job.max_end))
-            route.tokens, route.copy_source, route.has_computed = job.tokens[: job.end], None, True
+            sequence.tokens, sequence.copy_source, sequence.has_computed = job.tokens[: job.end], None, True
         else:
             job = rng.choice(engine.jobs)
             engine.release(job)
-            model.release(routes.pop(job), engine.now_s)
+            model.release(sequences.pop(job), engine.now_s)
         engine.settle_all(durable=False)
         engine.pool.check_integrity()
         assert engine.pool.pages()["w0"].free == model.free_pages()

@@ -22,13 +22,13 @@ from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, ids,
 # --- Eviction ---
 
 
-def test_a_full_pool_evicts_the_route_that_was_idle_longest() -> None:
+def test_a_full_pool_evicts_the_sequence_that_was_idle_longest() -> None:
     reload_cost = Mock(wraps=default_reload_cost)
     engine = FakeEngine(pages=64, reload_cost=reload_cost)
     for first in (1_000, 2_000, 3_000, 4_000):
         engine.generate(ids(250, first))
     assert engine.pool.pages()["w0"].free == 0
-    assert engine.generate(ids(262, 1_000)) == 250  # Extending the oldest route protects it.
+    assert engine.generate(ids(262, 1_000)) == 250  # Extending the oldest sequence protects it.
     reload_cost.assert_called_with(250, 240)
     assert engine.pool.evicted_pages() == {"capacity": 16}
     with pytest.raises(PrefixGoneError):
@@ -52,7 +52,7 @@ def test_pending_checkpoints_block_eviction_only_while_their_pages_are_copied() 
 
 
 @pytest.mark.parametrize("shared", [32, 40], ids=["whole pages", "partial page"])
-def test_a_short_match_does_not_protect_a_long_route_from_eviction(shared: int) -> None:
+def test_a_short_match_does_not_protect_a_long_sequence_from_eviction(shared: int) -> None:
     engine = FakeEngine(pages=40)
     engine.generate(ids(40))
     engine.generate(ids(600))

@@ -13,7 +13,7 @@ from tests.libs.paging.fake_engine import OTHER_TENANT, FakeEngine, ids
 
 @pytest.mark.parametrize("windows", [(0,), (0, 512), (0, 100)])
 @pytest.mark.parametrize("length", [255, 256, 257, 300, 512, 700, 1_024, 1_279])
-def test_a_route_is_reused_at_its_end_last_page_and_last_chunk(windows: tuple[int, ...], length: int) -> None:
+def test_a_sequence_is_reused_at_its_end_last_page_and_last_chunk(windows: tuple[int, ...], length: int) -> None:
     engine = FakeEngine(windows)
     engine.generate(ids(length))
     for shared in (length, length // 16 * 16, length // 256 * 256):

@@ -14,7 +14,7 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
 from segue.controller.routing.planner import can_skip_lookup, plan_request
 from segue.paging import prefix_cache
-from segue.paging.route import Namespace
+from segue.paging.sequence import Namespace
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
 from tests.libs.paging.fake_engine import FakeEngine, ids
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from segue.controller.catalog_facts import ChunkEntry
 from segue.paging.errors import InsufficientPagesError
-from segue.paging.route import Lease, Namespace
+from segue.paging.sequence import Lease, Namespace
 from segue.paging.tables import ChunkPages
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job, Slot, ids, stored_chain
 
@@ -111,7 +111,7 @@ class Workload:
         return job
 
     def fork(self) -> None:
-        """Continue an ended request twice. The first extends its route, so the second must copy the partial page."""
+        """Continue an ended request twice. The first extends its sequence, so the second must copy the partial page."""
         job = self.cancel()
         for token in (3, 4):
             self.try_reserve([*job.tokens[: job.end], token], 1, job.namespace)
@@ -162,7 +162,7 @@ class Workload:
 
     def lease(self) -> None:
         token_range = self.rng.choice(self.engine.checkpoints)
-        if not self._is_leased(token_range.route) and (lease := self.pool.lease(token_range)):
+        if not self._is_leased(token_range.sequence_id) and (lease := self.pool.lease(token_range)):
             assert "w0" in {part.group for part in lease.groups}
             self._leases[lease] = self._contents(lease)
             for slots in self._leases[lease]:
@@ -176,14 +176,14 @@ class Workload:
 
     def settle(self) -> None:
         token_range, durable = self.rng.choice(self.engine.checkpoints), self.rng.random() < 0.5
-        if not self._is_leased(token_range.route):
+        if not self._is_leased(token_range.sequence_id):
             self.engine.checkpoints.remove(token_range)
             self.pool.settle_checkpoint(token_range, durable=durable)
             if not durable:
                 self.engine.checkpoints += self.pool.backfill(token_range)
 
-    def _is_leased(self, route_id: int) -> bool:
-        return any(lease.route.id == route_id for lease in self._leases)
+    def _is_leased(self, sequence_id: int) -> bool:
+        return any(lease.sequence.id == sequence_id for lease in self._leases)
 
     def _contents(self, lease: Lease) -> list[list[Slot]]:
         return [self.engine.read(part.group, part.pages, 0, part.end - part.start) for part in lease.groups]

@@ -13,7 +13,7 @@ from segue.paging.admission import AllocationRequest
 from segue.paging.errors import IntegrityError
 from segue.paging.pool import PagePool
 from segue.paging.ranges import CheckpointRange
-from segue.paging.route import Namespace
+from segue.paging.sequence import Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages
 from segue.simulation.checks.invariants import Invariant

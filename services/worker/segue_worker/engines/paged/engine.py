@@ -20,7 +20,7 @@ from segue.controller.protocol import AssignmentId, DeclineReason, GenerationReq
 from segue.paging.admission import AllocationRequest
 from segue.paging.errors import PrefixGoneError, ReservationError
 from segue.paging.pool import PagePool
-from segue.paging.route import Namespace
+from segue.paging.sequence import Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages, GroupPages
 from segue.service.logs import get_logger

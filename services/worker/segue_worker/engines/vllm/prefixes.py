@@ -28,7 +28,7 @@ _MAX_ADVERTISED_CHUNKS = 12_288  # Together with the pages, a snapshot must fit 
 # Prompts usually diverge this close to their start or end. Between those, only whole chunks are hashed and advertised.
 _PROMPT_EDGE_TOKENS = 1_024
 _MAX_EVICTED_RANGES = 4_096
-_ROUTE = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
+_SEQUENCE_ID = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -215,15 +215,15 @@ class PrefixIndex:
         advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
         advertised[page.hash] = None
         advertised.move_to_end(page.hash)
-        self._journal.add(_ROUTE, page.hash, page.end, self._fingerprint)
+        self._journal.add(_SEQUENCE_ID, page.hash, page.end, self._fingerprint)
         if len(advertised) > (_MAX_ADVERTISED_CHUNKS if page.ends_chunk else MAX_ADVERTISED_PAGES):
-            self._journal.remove(_ROUTE, advertised.popitem(last=False)[0])
+            self._journal.remove(_SEQUENCE_ID, advertised.popitem(last=False)[0])
 
     def _withdraw(self, page: _Page) -> None:
         advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
         if page.hash in advertised:
             del advertised[page.hash]
-            self._journal.remove(_ROUTE, page.hash)
+            self._journal.remove(_SEQUENCE_ID, page.hash)
 
     # --- Checkpoints: see `KVConnector` ---
 
@@ -255,16 +255,16 @@ class PrefixIndex:
         while page and page.may_backfill:
             page.may_backfill = False
             if page.pending is None:
-                ranges.append(self._announce(page, failed.route, failed.assignment, failed.owner))
+                ranges.append(self._announce(page, failed.sequence_id, failed.assignment, failed.owner))
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
-    def _announce(self, page: _Page, route: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
+    def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
         self._ensure_hash(page)
         tokens = page.chunk_tokens()
         page.announced = True
         page.pending = CheckpointRange(
-            route=route,
+            sequence_id=sequence_id,
             assignment=assignment,
             fingerprint=self._fingerprint,
             owner=tenant,

@@ -31,17 +31,17 @@ class CheckpointTracer:
     def start(self, token_range: CheckpointRange) -> None:
         """Open the span of an offered range."""
         if token_range.traceparent:
-            self._open[token_range.route, token_range.hash] = _OpenSpan(time.time_ns())
+            self._open[token_range.sequence_id, token_range.hash] = _OpenSpan(time.time_ns())
 
     def record_capture(self, token_range: CheckpointRange, size: int) -> None:
         """Note how many bytes were captured for a range."""
-        if (span := self._open.get((token_range.route, token_range.hash))) is not None:
+        if (span := self._open.get((token_range.sequence_id, token_range.hash))) is not None:
             span.captured_bytes = size
 
     def finish(self, settlement: Settlement) -> None:
         """Close and export the span of a settled range."""
         token_range = settlement.range
-        if (span := self._open.pop((token_range.route, token_range.hash), None)) is None:
+        if (span := self._open.pop((token_range.sequence_id, token_range.hash), None)) is None:
             return
         attributes: telemetry.Attributes = {
             "segue.request_id": token_range.assignment.request_id,

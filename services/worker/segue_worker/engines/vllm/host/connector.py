@@ -1,6 +1,6 @@
 """The KV connector that vLLM loads in its scheduler and in each rank, and the host's connections to the ranks.
 
-vLLM's own route to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
+vLLM's own channel to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
 Instead, each rank has a copy thread with its own socket to the host, and the per-step hooks do nothing.
 """
 

@@ -1,4 +1,4 @@
-"""The page pool's records: cached token sequences (routes), and the reservations and leases that use them.
+"""The page pool's records: cached sequences, and the reservations and leases that use them.
 
 Lists with one entry per layer group are indexed by `group_id`, the group's position in the model's layout.
 """
@@ -31,20 +31,20 @@ class Namespace:
 
 
 @dataclass(slots=True, eq=False)
-class Route:
+class CachedSequence:
     """A cached token sequence and its page tables.
 
-    Computed positions never change, so routes with a common prefix share its full pages. At most one request extends a
-    route at a time.
+    Computed positions never change, so sequences with a common prefix share its full pages. At most one request extends
+    a sequence at a time.
 
     Attributes:
         tokens: The prompt and the output so far.
         chunk_hashes: The chained hash of each full chunk of `tokens`.
         tables: For each layer group, page ids in token order.
         first_mapped: For each layer group, the table index below which pages have left the sliding window.
-        last_used_s: When a request last started or ended on this route.
+        last_used_s: When a request last started or ended on this sequence.
         end: Number of computed tokens.
-        reservation: The request that is extending the route, if any.
+        reservation: The request that is extending the sequence, if any.
         lease: The checkpoint that is reading its pages, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
         protected: The value of `in_use` that the allocators' counts currently reflect.
@@ -102,24 +102,24 @@ class Route:
 
 @dataclass(slots=True, eq=False)
 class Reservation:
-    """The pages set aside for one request to extend a route.
+    """The pages set aside for one request to extend a sequence.
 
     Attributes:
         max_end: The most tokens that the request can compute. Its last sampled token needs no KV cache.
         cached_tokens: Length of the prefix that it found on the device.
-        in_place: Whether it extends an existing route instead of a new one.
+        in_place: Whether it extends an existing sequence instead of a new one.
         first_own_page: The first page table index that it fills from its own pages.
         recompute: Whether it must not start from a cached prefix.
         spare: For each layer group, the reserved pages that are not mapped yet.
         copies: Copy-on-write operations still to be made. Their source pages are pinned.
-        copy_source: The route that they copy from.
+        copy_source: The sequence that they copy from.
         restoring: Whether a restore is in progress.
         loading: For each (group id, page) being restored, the page's generation when the load was planned.
         restored_end: The prefix length after a restore, or 0 if there was none.
     """
 
     assignment: AssignmentId
-    route: Route
+    sequence: CachedSequence
     max_end: int
     cached_tokens: int
     in_place: bool
@@ -127,7 +127,7 @@ class Reservation:
     recompute: bool = False
     spare: list[list[int]] = field(default_factory=list)
     copies: list[PageCopy] = field(default_factory=list)
-    copy_source: Route | None = None
+    copy_source: CachedSequence | None = None
     restoring: bool = False
     loading: dict[tuple[int, int], int] = field(default_factory=dict)
     restored_end: int = 0
@@ -135,7 +135,7 @@ class Reservation:
     @property
     def can_switch_prefix(self) -> bool:
         """Whether the request could still exchange its cached prefix for a longer one."""
-        has_computed = self.route.end != max(self.cached_tokens, self.restored_end)
+        has_computed = self.sequence.end != max(self.cached_tokens, self.restored_end)
         return not (self.recompute or self.in_place or self.restoring or has_computed)
 
 
@@ -143,5 +143,5 @@ class Reservation:
 class Lease:
     """Pages pinned while a checkpoint copies them. `groups` omits layer groups whose window has left the range."""
 
-    route: Route
+    sequence: CachedSequence
     groups: tuple[GroupPages, ...]
