@@ -32,11 +32,11 @@ from tests.support.servers import BackgroundSupervisor
 
 async def token_gaps_ms(worker: ModelWorker, prompts: list[list[int]], steps: int) -> list[float]:
     checkpointer, held_back = worker.storage.checkpointer, []
-    with patch.object(checkpointer, "offer", held_back.append):
+    with patch.object(checkpointer, "enqueue", held_back.append):
         turns = [worker.submit(prompt, steps) for prompt in prompts]
         await until(lambda: all(turn.output for turn in turns))
     for token_range in held_back:
-        checkpointer.offer(token_range)
+        checkpointer.enqueue(token_range)
     await asyncio.gather(*turns)
     await worker.wait_idle()
     return [(later - earlier) * 1e3 for earlier, later in pairwise(turns[-1].token_times_s)]

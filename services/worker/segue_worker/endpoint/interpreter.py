@@ -301,7 +301,7 @@ class Interpreter:
         self._heartbeats.send_soon()
 
     def _checkpoint(self, offer: Offer, token_range: CheckpointRange) -> None:
-        self._checkpointer.offer(replace(token_range, traceparent=offer.request.trace.traceparent))
+        self._checkpointer.enqueue(replace(token_range, traceparent=offer.request.trace.traceparent))
 
     def _page_counts(self) -> Pages:
         return self._engine.stats().largest_group

@@ -104,7 +104,7 @@ class CheckpointStatus:
     """A summary of checkpointing for `Worker.Describe`.
 
     Attributes:
-        pending: Offered ranges that are neither durable nor dropped yet.
+        pending: Enqueued ranges that are neither durable nor dropped yet.
         deferred: Ranges since startup that had to wait for staging memory.
     """
 
@@ -115,7 +115,7 @@ class CheckpointStatus:
 class Checkpointer(Protocol):
     """Saves computed KV cache in the background, without delaying decode."""
 
-    def offer(self, token_range: CheckpointRange) -> None:
+    def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 

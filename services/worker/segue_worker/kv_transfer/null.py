@@ -51,7 +51,7 @@ class _NullCheckpointer:
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine
 
-    def offer(self, token_range: CheckpointRange) -> None:
+    def enqueue(self, token_range: CheckpointRange) -> None:
         self._engine.settle_checkpoint(token_range, durable=False)
 
     def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:

@@ -42,10 +42,10 @@ async def test_an_all_windowed_model_is_stored_when_prefill_outruns_checkpoints(
     async with run_worker(tmp_path, stores) as writer, run_worker(tmp_path, stores) as reader:
         delayed = []
         with monkeypatch.context() as patch:
-            patch.setattr(writer.storage.checkpointer, "offer", delayed.append)
+            patch.setattr(writer.storage.checkpointer, "enqueue", delayed.append)
             cold = await writer.submit(pair.prompt(2400, seed=1), 4)
         for token_range in delayed:
-            writer.storage.checkpointer.offer(token_range)
+            writer.storage.checkpointer.enqueue(token_range)
         await writer.wait_idle()
         chain = await writer.lookup(cold)
         assert len(chain) == 10

@@ -39,7 +39,7 @@ async def test_chunks_before_the_sliding_window_need_only_full_attention_layers(
     ranges = model.ranges(tokens)
     worker.engine.compute(ranges[:2], without={WINDOWED})
     worker.engine.compute(ranges[2:])
-    worker.offer(ranges)
+    worker.enqueue(ranges)
     assert await worker.drain() == 0
     entries = await worker.lookup(tokens)
     assert [len(entry.chunk.receipts) for entry in entries] == [1, 1, 2, 2, 2, 2]

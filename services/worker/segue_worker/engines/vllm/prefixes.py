@@ -38,7 +38,7 @@ class _Page:
     Attributes:
         previous_chunk: The hash of the preceding full chunk, or the root hash.
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
-        announced: Whether the chunk or tail was offered for checkpointing, or came from storage.
+        announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
         pending: Its checkpoint, until that is settled.
         may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
     """

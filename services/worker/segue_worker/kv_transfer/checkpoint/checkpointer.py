@@ -9,7 +9,7 @@ Catalog and S3 failures are retried until the chunk times out. Checkpoints never
 evicted before its capture. A dropped chunk has three more chances:
 
 - *Reuse:* when a new prompt contains it, it is queued again, ahead of the chunks that were used only once.
-- *Backfill:* when a gap in a stored prefix is found, the engine offers the sequence again from its start.
+- *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
 The event loop only does bookkeeping. Copying, hashing and writing run on low-priority threads.
@@ -111,14 +111,14 @@ class ChunkCheckpointer:
             spawn(self._expiry_loop(), name="checkpoint expiry"),
         }
 
-    def offer(self, token_range: CheckpointRange) -> None:
+    def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
         self._counts.offered += 1
         self._tracer.start(token_range)
         if self._closed:
             self._apply([Settlement(token_range, Outcome.CLOSED)])
         else:
-            self._apply(self._queue.offer(token_range, time.monotonic()))
+            self._apply(self._queue.enqueue(token_range, time.monotonic()))
 
     def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
         """Prefer the unsaved chunks that an admitted request reuses, and queue dropped ones again."""
@@ -128,7 +128,7 @@ class ChunkCheckpointer:
         for chunk_hash in self._queue.mark_reused(hashes):
             if (token_range := self._retryable.pop(chunk_hash, None)) is not None:
                 self._counts.reuse_retries += 1
-                self.offer(token_range)
+                self.enqueue(token_range)
 
     def begin_drain(self) -> None:
         """Lift the bandwidth limit for good, and give the backlog a new timeout."""
@@ -139,13 +139,13 @@ class ChunkCheckpointer:
 
     def status(self) -> CheckpointStatus:
         """Return the current backlog."""
-        pending = sum(len(checkpoint.offers) for checkpoint in self._queue.pending())
+        pending = sum(len(checkpoint.ranges) for checkpoint in self._queue.pending())
         return CheckpointStatus(pending + len(self._cache_only), self._counts.deferred)
 
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
         self.begin_drain()
-        # A full queue drops children before their parents, but parents must be offered first.
+        # A full queue drops children before their parents, but parents must be enqueued first.
         retries = deque(sorted(self._retryable.values(), key=lambda token_range: token_range.start))
         self._retryable.clear()
         unsaved = self._dropped_during_drain = set[str]()
@@ -155,7 +155,7 @@ class ChunkCheckpointer:
                 while retries:
                     for _ in range(min(len(retries), self._settings.max_pending)):
                         self._counts.drain_retries += 1
-                        self.offer(retries.popleft())
+                        self.enqueue(retries.popleft())
                     await self._wait_until_empty()
         self._dropped_during_drain = None
         unsaved.update(checkpoint.range.hash for checkpoint in self._queue.pending())
@@ -463,7 +463,7 @@ class ChunkCheckpointer:
             for settlement in settlements:
                 for token_range in self._engine.backfill(settlement.range):
                     self._counts.backfilled += 1
-                    self.offer(token_range)
+                    self.enqueue(token_range)
         self._counts.pending = len(self._queue) + len(self._cache_only)
         self._changed.set()
 

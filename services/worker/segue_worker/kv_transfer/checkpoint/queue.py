@@ -1,23 +1,21 @@
 """Tracks each pending KV cache checkpoint through its stages. This module does no I/O and reads no clock.
 
-    OFFERED → LOOKING_UP → AWAITING_CAPTURE → CAPTURING → CACHING
+    ENQUEUED → LOOKING_UP → AWAITING_CAPTURE → CAPTURING → CACHING
             → AWAITING_UPLOAD → UPLOADING → UPLOADED → PUBLISHING → SETTLED
 
 A checkpoint is *settled* when its chunk is durable or dropped, which can happen at any stage. The rules are:
 
-- Every offer gets exactly one `Settlement`. Offers of the same chunk share one checkpoint.
+- Every enqueued range gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint.
 - A chunk is published only after its parent, the preceding chunk of its prefix.
 - A chunk is useless without its parent, so dropping one also drops its descendants as *orphans*. That includes
-  descendants offered later, until the dropped chunk itself is offered again.
+  descendants enqueued later, until the dropped chunk itself is enqueued again.
 
 The *write policy* matters when the object store cannot keep up. A chunk is *reused* if it appears in the prompt of a
-request that arrives after the chunk was first offered.
+request that arrives after the chunk was first enqueued.
 
 - Reused chunks are captured and uploaded first. Otherwise the oldest goes first, so parents precede their children.
 - Reused chunks may wait several times as long before they time out.
 - A full queue makes room by dropping the end of the oldest prefix that was not reused.
-
-An *offer* here is the engine handing over a computed chunk to be saved. It is unrelated to a router's offer.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ _REUSED_TIMEOUT_FACTOR = 5
 class Stage(enum.Enum):
     """A checkpoint's position in the pipeline."""
 
-    OFFERED = "offered"
+    ENQUEUED = "enqueued"
     LOOKING_UP = "looking up"
     AWAITING_CAPTURE = "awaiting capture"
     CAPTURING = "capturing"
@@ -52,8 +50,8 @@ class Stage(enum.Enum):
     SETTLED = "settled"
 
 
-_BEFORE_CAPTURE = (Stage.OFFERED, Stage.LOOKING_UP, Stage.AWAITING_CAPTURE)
-_RETRY_STAGE = {Stage.LOOKING_UP: Stage.OFFERED, Stage.PUBLISHING: Stage.UPLOADED}
+_BEFORE_CAPTURE = (Stage.ENQUEUED, Stage.LOOKING_UP, Stage.AWAITING_CAPTURE)
+_RETRY_STAGE = {Stage.LOOKING_UP: Stage.ENQUEUED, Stage.PUBLISHING: Stage.UPLOADED}
 
 
 class Outcome(enum.Enum):
@@ -83,7 +81,7 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Settlement:
-    """The final result of one offer."""
+    """The final result of one enqueued range."""
 
     range: CheckpointRange
     outcome: Outcome
@@ -94,8 +92,8 @@ class Checkpoint:
     """One chunk in the queue.
 
     Attributes:
-        offers: All offers of this chunk. The first one is captured.
-        waiting_since: When its timeout began, in seconds: at the first offer, and again with its upload or a drain.
+        ranges: Every range that was enqueued for this chunk. The first one is captured.
+        waiting_since: When its timeout began, in seconds: with its first range, and again with its upload or a drain.
         reused: Whether the write policy prefers this chunk.
         stored_groups: Layer groups that the lookup found in S3 already.
         deferred: Whether the chunk has had to wait for staging memory.
@@ -105,10 +103,10 @@ class Checkpoint:
         children: Queued chunks that directly follow this one.
     """
 
-    offers: list[CheckpointRange]
+    ranges: list[CheckpointRange]
     waiting_since: float
     reused: bool = False
-    stage: Stage = Stage.OFFERED
+    stage: Stage = Stage.ENQUEUED
     stored_groups: frozenset[str] = frozenset()
     deferred: bool = False
     size: int = 0
@@ -118,7 +116,7 @@ class Checkpoint:
 
     @property
     def range(self) -> CheckpointRange:
-        return self.offers[0]
+        return self.ranges[0]
 
     @property
     def settled(self) -> bool:
@@ -126,7 +124,7 @@ class Checkpoint:
 
 
 class CheckpointQueue:
-    """Up to `max_pending` checkpoints in the order of their offers. `groups` names all layer groups of the model."""
+    """Up to `max_pending` checkpoints in order of arrival. `groups` names all layer groups of the model."""
 
     def __init__(self, max_pending: int, groups: Collection[str]) -> None:
         self._max_pending = max_pending
@@ -143,10 +141,10 @@ class CheckpointQueue:
         """Return all unsettled checkpoints."""
         return list(self._pending.values())
 
-    def offer(self, token_range: CheckpointRange, now: float) -> list[Settlement]:
+    def enqueue(self, token_range: CheckpointRange, now: float) -> list[Settlement]:
         """Queue a chunk, and return what was dropped: this chunk if it cannot be queued, or one that made room."""
         if (existing := self._pending.get(token_range.hash)) is not None:
-            existing.offers.append(token_range)
+            existing.ranges.append(token_range)
             return []
         parent = self._pending.get(token_range.parent)
         is_orphan = parent is None and token_range.parent in self._dropped_hashes
@@ -189,9 +187,9 @@ class CheckpointQueue:
         return [chunk_hash for chunk_hash in prefix if chunk_hash in self._dropped_hashes]
 
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
-        """Take the oldest offered chunk and a chain of its descendants, which one catalog lookup can cover."""
+        """Take the oldest enqueued chunk and a chain of its descendants, which one catalog lookup can cover."""
         chain: list[Checkpoint] = []
-        for checkpoint in self._in_stage(Stage.OFFERED):
+        for checkpoint in self._in_stage(Stage.ENQUEUED):
             if not chain or (checkpoint.range.parent == chain[-1].range.hash and not chain[-1].range.tail):
                 checkpoint.stage = Stage.LOOKING_UP
                 chain.append(checkpoint)
@@ -268,7 +266,7 @@ class CheckpointQueue:
                 continue
             checkpoint.stage = Stage.SETTLED
             del self._pending[checkpoint.range.hash]
-            settlements += (Settlement(offer, outcome) for offer in checkpoint.offers)
+            settlements += (Settlement(token_range, outcome) for token_range in checkpoint.ranges)
             if outcome.durable:
                 self._durable_hashes[checkpoint.range.hash] = None
             else:
@@ -278,7 +276,7 @@ class CheckpointQueue:
         return settlements
 
     def _mark_dropped(self, chunk_hash: str) -> None:
-        # Dropping a repeated offer of a durable chunk must not orphan its later descendants.
+        # Dropping a repeated range of a durable chunk must not orphan its later descendants.
         if chunk_hash not in self._durable_hashes:
             self._dropped_hashes[chunk_hash] = None
 

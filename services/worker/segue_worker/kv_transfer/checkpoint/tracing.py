@@ -1,8 +1,6 @@
 """Records a `worker.checkpoint` span for each chunk, in the trace of the request that computed it.
 
-An *offer* here is the engine handing over a computed chunk to be saved. It is unrelated to a router's offer.
-
-The span lasts from the offer until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
+The span lasts from `enqueue` until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
 if the chunk was already stored or was uploaded on behalf of another request.
 """
 
@@ -29,7 +27,7 @@ class CheckpointTracer:
         self._open: dict[tuple[int, str], _OpenSpan] = {}
 
     def start(self, token_range: CheckpointRange) -> None:
-        """Open the span of an offered range."""
+        """Open the span of an enqueued range."""
         if token_range.traceparent:
             self._open[token_range.sequence_id, token_range.hash] = _OpenSpan(time.time_ns())
 

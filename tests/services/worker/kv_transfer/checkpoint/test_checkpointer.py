@@ -59,7 +59,7 @@ async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, mo
     for without, receipts in [({WINDOWED}, 1), ({WINDOWED}, 1), ((), 2)]:
         ranges = model.ranges(PROMPT[:256])
         worker.engine.compute(ranges, without)
-        worker.offer(ranges)
+        worker.enqueue(ranges)
         assert await worker.drain() == 0
         (entry,) = await worker.lookup()
         assert len(entry.chunk.receipts) == worker.store.counts.puts == receipts
@@ -169,7 +169,7 @@ async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker,
     # Publishing is held back until all four chunks can go into one batch.
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         valid = worker.prefill(PROMPT[:512])
-        worker.offer(parentless)
+        worker.enqueue(parentless)
         await until(lambda: worker.store.counts.puts == 8 and worker.counts.checkpoint.staged_bytes == 0)
     valid += worker.prefill(PROMPT[:256])
     assert await worker.drain() == 2
@@ -243,7 +243,7 @@ async def test_checkpoints_appear_in_the_trace_of_their_request(start_worker, mo
     worker.engine.compute(model.ranges(tokens))
 
     async def checkpoint(prompt, traceparent=f"00-{trace_id}-{parent_id}-01"):
-        worker.offer([replace(token_range, traceparent=traceparent) for token_range in model.ranges(prompt)])
+        worker.enqueue([replace(token_range, traceparent=traceparent) for token_range in model.ranges(prompt)])
         await worker.drain()
 
     async with otlp_receiver() as collector:

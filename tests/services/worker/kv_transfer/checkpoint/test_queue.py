@@ -1,4 +1,4 @@
-"""The checkpoint queue settles every offer exactly once and publishes parents before their children."""
+"""The checkpoint queue settles every range exactly once and publishes parents before their children."""
 
 from itertools import pairwise
 
@@ -18,8 +18,8 @@ def chunk(path: str, sequence: int = 1) -> CheckpointRange:
     return CheckpointRange(sequence, AssignmentId("r", 1), "model", "owner", path[:-1], path, end - 256, end, False, ())
 
 
-def offer(queue: CheckpointQueue, path: str) -> list[Outcome]:
-    return [settlement.outcome for settlement in queue.offer(chunk(path), 0.0)]
+def enqueue(queue: CheckpointQueue, path: str) -> list[Outcome]:
+    return [settlement.outcome for settlement in queue.enqueue(chunk(path), 0.0)]
 
 
 class QueueMachine(RuleBasedStateMachine):
@@ -29,7 +29,7 @@ class QueueMachine(RuleBasedStateMachine):
         super().__init__()
         self.queue = CheckpointQueue(12, GROUPS)
         self.now = 0.0
-        self.offered: list[CheckpointRange] = []
+        self.enqueued: list[CheckpointRange] = []
         self.settled: list[Settlement] = []
         self.uploading: list[Checkpoint] = []
 
@@ -37,10 +37,10 @@ class QueueMachine(RuleBasedStateMachine):
         return {checkpoint.range.hash for checkpoint in self.queue.pending()}
 
     @rule(path=st.text("ab", min_size=1, max_size=5), sequence=st.integers(1, 3))
-    def offer_sequence(self, path, sequence):
+    def enqueue_sequence(self, path, sequence):
         for length in range(1, len(path) + 1):
-            self.offered.append(chunk(path[:length], sequence))
-            self.settled += self.queue.offer(self.offered[-1], self.now)
+            self.enqueued.append(chunk(path[:length], sequence))
+            self.settled += self.queue.enqueue(self.enqueued[-1], self.now)
 
     @rule(seconds=st.floats(0, 5))
     def expire(self, seconds):
@@ -108,10 +108,10 @@ class QueueMachine(RuleBasedStateMachine):
             self.settled += self.queue.settle(checkpoint, outcome)
 
     @invariant()
-    def every_offer_is_pending_or_settled_once(self):
-        pending = [token_range for checkpoint in self.queue.pending() for token_range in checkpoint.offers]
+    def every_range_is_pending_or_settled_once(self):
+        pending = [token_range for checkpoint in self.queue.pending() for token_range in checkpoint.ranges]
         settled = [settlement.range for settlement in self.settled]
-        assert sorted(map(id, pending + settled)) == sorted(map(id, self.offered))
+        assert sorted(map(id, pending + settled)) == sorted(map(id, self.enqueued))
 
     @invariant()
     def no_chunk_waits_for_a_dropped_parent(self):
@@ -121,25 +121,25 @@ class QueueMachine(RuleBasedStateMachine):
     def teardown(self):
         for checkpoint in self.queue.pending():
             self.settled += self.queue.settle(checkpoint, Outcome.CLOSED)
-        assert len(self.settled) == len(self.offered) and not self.queue
+        assert len(self.settled) == len(self.enqueued) and not self.queue
 
 
 TestQueue = QueueMachine.TestCase
 
 
-def test_descendants_of_a_dropped_chunk_are_orphans_until_it_is_offered_again():
+def test_descendants_of_a_dropped_chunk_are_orphans_until_it_is_enqueued_again():
     queue = CheckpointQueue(10, GROUPS)
-    assert offer(queue, "a") == offer(queue, "aa") == []
+    assert enqueue(queue, "a") == enqueue(queue, "aa") == []
     settlements = queue.settle(queue.pending()[0], Outcome.REFUSED)
     assert [settlement.outcome for settlement in settlements] == [Outcome.REFUSED, Outcome.ORPHAN]
-    assert offer(queue, "ab") == offer(queue, "abb") == [Outcome.ORPHAN]
-    assert offer(queue, "a") == offer(queue, "ab") == []
+    assert enqueue(queue, "ab") == enqueue(queue, "abb") == [Outcome.ORPHAN]
+    assert enqueue(queue, "a") == enqueue(queue, "ab") == []
 
 
 def test_a_child_that_is_uploaded_first_waits_for_its_parent():
     queue = CheckpointQueue(10, GROUPS)
     for path in ("a", "ab", "abb"):
-        offer(queue, path)
+        enqueue(queue, path)
     parent, child, grandchild = queue.pending()
     child.stage = grandchild.stage = Stage.UPLOADED
     assert queue.start_publish(10) == []
@@ -150,33 +150,33 @@ def test_a_child_that_is_uploaded_first_waits_for_its_parent():
     assert queue.start_publish(10) == [parent, child, grandchild]
 
 
-def test_dropping_a_repeated_offer_of_a_durable_chunk_orphans_nothing():
+def test_dropping_a_repeated_range_of_a_durable_chunk_orphans_nothing():
     queue = CheckpointQueue(1, GROUPS)
-    offer(queue, "a")
+    enqueue(queue, "a")
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
-    offer(queue, "b")
-    assert offer(queue, "a") == [Outcome.QUEUE_FULL]
+    enqueue(queue, "b")
+    assert enqueue(queue, "a") == [Outcome.QUEUE_FULL]
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
-    assert offer(queue, "ab") == []
+    assert enqueue(queue, "ab") == []
 
 
 def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
     queue = CheckpointQueue(4, GROUPS)
     for path in ("a", "aa", "b", "bb"):
-        offer(queue, path)
+        enqueue(queue, path)
     for checkpoint in queue.pending():
         checkpoint.stage = Stage.AWAITING_UPLOAD
     queue.mark_reused(["a", "aa"])
-    assert [queue.offer(chunk(path), 0.0)[0].range.hash for path in "cde"] == ["bb", "b", "e"]
+    assert [queue.enqueue(chunk(path), 0.0)[0].range.hash for path in "cde"] == ["bb", "b", "e"]
     assert queue.mark_reused(["e", "ee"]) == ["e"]
-    assert queue.offer(chunk("e"), 0.0) == [Settlement(chunk("c"), Outcome.QUEUE_FULL)]
+    assert queue.enqueue(chunk("e"), 0.0) == [Settlement(chunk("c"), Outcome.QUEUE_FULL)]
 
 
 def test_only_the_shared_part_of_a_prompt_is_reused_and_times_out_last():
     queue = CheckpointQueue(10, GROUPS)
-    offer(queue, "a")
-    offer(queue, "aa")
+    enqueue(queue, "a")
+    enqueue(queue, "aa")
     queue.mark_reused(["a", "ab"])
-    offer(queue, "ab")
+    enqueue(queue, "ab")
     assert [checkpoint.range.hash for checkpoint in queue.overdue(61, 60)] == ["aa", "ab"]
     assert len(queue.overdue(301, 60)) == 3

@@ -62,7 +62,7 @@ async def start(start_worker):
 
 
 async def serve(worker, tokens) -> int:
-    """Prefill a prompt, offer its chunks, and return the number of tokens that were already cached."""
+    """Prefill a prompt, enqueue its chunks, and return the number of tokens that were already cached."""
     engine, assignment = worker.engine, AssignmentId(secrets.token_hex(4), 1)
     request = GenerationRequest(assignment.request_id, "echo", tokens, len(tokens), 1, tenant_salt=worker.model.salt)
     reservation = engine.reserve(assignment, request)
@@ -70,8 +70,8 @@ async def serve(worker, tokens) -> int:
     engine.events.clear()
     engine.submit(assignment)
     await until(lambda: any(isinstance(event, JobEnded) for event in engine.events))
-    worker.offer([event.range for event in engine.events if isinstance(event, RangeCompleted)])
-    worker.offer(engine.release(assignment))
+    worker.enqueue([event.range for event in engine.events if isinstance(event, RangeCompleted)])
+    worker.enqueue(engine.release(assignment))
     engine.pool.check_integrity()
     return reservation.cached_tokens
 

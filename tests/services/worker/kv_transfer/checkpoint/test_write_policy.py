@@ -117,9 +117,9 @@ async def test_a_chunk_that_waited_long_does_not_time_out_during_its_upload(star
     worker = await start_worker()
     with stalled(worker.store, "put") as uploading:
         ranges = worker.prefill(random_tokens(256))
-        offered = time.monotonic()
+        enqueued = time.monotonic()
         await until(uploading.is_set)
-        worker.checkpointer.expire(offered + CheckpointSettings().timeout_s)
+        worker.checkpointer.expire(enqueued + CheckpointSettings().timeout_s)
     assert await worker.drain() == 0
     assert worker.engine.outcomes(ranges) == [True]
 

@@ -113,7 +113,7 @@ class FakeEngine:
 
     def outcomes(self, ranges: Iterable[CheckpointRange]) -> list[bool]:
         """Return whether each range became durable, and check that each was settled exactly once."""
-        results = [[durable for settled, durable in self.settled if settled is offered] for offered in ranges]
+        results = [[durable for settled, durable in self.settled if settled is enqueued] for enqueued in ranges]
         assert all(len(result) == 1 for result in results), results
         return [durable for (durable,) in results]
 

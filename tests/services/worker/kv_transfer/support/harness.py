@@ -71,18 +71,18 @@ class StorageWorker:
         )
         return (await self.catalog.Register(self.model.registration(endpoint), timeout=TIMEOUT_S)).epoch
 
-    def offer(self, ranges: Sequence[CheckpointRange]) -> None:
+    def enqueue(self, ranges: Sequence[CheckpointRange]) -> None:
         for token_range in ranges:
-            self.checkpointer.offer(token_range)
+            self.checkpointer.enqueue(token_range)
 
     def note_prompt(self, tokens: Sequence[int] = PROMPT) -> None:
         self.checkpointer.note_prompt(self.model.fingerprint, self.model.salt, tokens)
 
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
-        """Compute a prompt and offer its chunks, without waiting for the checkpoints."""
+        """Compute a prompt and enqueue its chunks, without waiting for the checkpoints."""
         ranges = self.model.ranges(tokens)
         self.engine.compute(ranges)
-        self.offer(ranges)
+        self.enqueue(ranges)
         return ranges
 
     async def drain(self) -> int:
