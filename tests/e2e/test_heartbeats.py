@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from segue.contracts.v1 import catalog_pb2
-from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, Registry
+from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
 from segue.controller.protocol import Heartbeat
 from segue.controller.wire.convert import to_proto
 from tests.services.router.support.harness import eventually
@@ -21,7 +21,7 @@ LOSSES = 4
 class HeartbeatRecorder:
     """Record each heartbeat that reaches the router's registry, as (tunnel, heartbeat, accepted)."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: WorkerRegistry) -> None:
         self.received: list[tuple[int, Heartbeat, bool]] = []
         self._forward = registry.heartbeat_received
         registry.heartbeat_received = self.record  # type: ignore[method-assign]

@@ -111,7 +111,7 @@ class WorkerRecord:
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
 
 
-class Registry:
+class WorkerRegistry:
     """Tracks the newest process of each worker. Each event method returns effects for the caller to apply.
 
     Times are milliseconds on the caller's monotonic clock. The caller assigns tunnel ids and never reuses them.

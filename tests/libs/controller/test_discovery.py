@@ -13,9 +13,9 @@ from segue.controller.discovery import (
     Elect,
     HeartbeatAccepted,
     Loss,
-    Registry,
     Rejection,
     RoutesEnded,
+    WorkerRegistry,
     WorkerRemoved,
     WorkerUnavailable,
 )
@@ -31,7 +31,7 @@ def type_names(effects: list[object]) -> list[str]:
 
 
 def test_first_tunnel_is_elected_and_asked_for_a_snapshot() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     assert registry.tunnel_opened(1, "w", 0) == [Elect(1, 1), AskSnapshot(1)]
     assert type_names(registry.heartbeat_received(1, heartbeat(1), 1)) == ["AskSnapshot", "HeartbeatAccepted"]
     effects = registry.heartbeat_received(1, heartbeat(2, snapshot=True), 2)
@@ -40,7 +40,7 @@ def test_first_tunnel_is_elected_and_asked_for_a_snapshot() -> None:
 
 
 def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
     effects = registry.heartbeat_received(1, heartbeat(3), 2)
@@ -52,7 +52,7 @@ def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
 
 
 def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0)
     registry.heartbeat_received(1, heartbeat(5, epoch=3, snapshot=True), 1)
     for tunnel, value, reason in (
@@ -71,7 +71,7 @@ def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
 
 
 def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     assert registry.tunnel_opened(2, "w", 0, epoch=1) == []
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
@@ -82,13 +82,13 @@ def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> Non
 
 
 def test_graceful_close_retires_the_worker() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     assert registry.tunnel_closed(1, 1, orderly=True)[-1] == WorkerUnavailable("w", 1, Loss.RETIRED)
 
 
 def test_old_tunnel_cannot_affect_a_new_process() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
     effects = registry.tunnel_opened(2, "w", 2, epoch=2)
@@ -101,7 +101,7 @@ def test_old_tunnel_cannot_affect_a_new_process() -> None:
 
 
 def test_first_heartbeat_corrects_an_outdated_epoch() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     effects = registry.heartbeat_received(1, heartbeat(1, epoch=2, snapshot=True), 1)
     assert WorkerUnavailable("w", 1, Loss.PROCESS) in effects
@@ -111,7 +111,7 @@ def test_first_heartbeat_corrects_an_outdated_epoch() -> None:
 
 
 def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, 1)
     registry.tunnel_opened(2, "w", 0, 1)
     registry.heartbeat_received(1, heartbeat(1, 2, snapshot=True), 1)  # The endpoint map was out of date.
@@ -126,7 +126,7 @@ def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
 
 
 def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1_000)
     assert registry.tick(5_999) == []
@@ -136,7 +136,7 @@ def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0, epoch=1)
     assert registry.tick(5_000)[-1] == WorkerUnavailable("w", 1, Loss.SILENCE)
 
@@ -146,7 +146,7 @@ class RegistryMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.registry = Registry()
+        self.registry = WorkerRegistry()
         self.now = 0.0
         self.tunnels = 0
         self.open: dict[int, str] = {}
@@ -209,7 +209,7 @@ TestRegistryMachine.settings = settings(max_examples=80, stateful_step_count=30,
 
 
 def test_router_pause_does_not_expire_workers() -> None:
-    registry = Registry()
+    registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1_000)
     for now in (1_500, 2_000, 2_500):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from segue.continuation.chain import Node as ChainLink
 from segue.contracts.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.discovery import Registry, WorkerRecord
+from segue.controller.discovery import WorkerRecord, WorkerRegistry
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant
 from segue.controller.wire.convert import to_proto
@@ -55,7 +55,7 @@ def _chain_node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
 
 
 def list_workers_response(
-    registry: Registry, fleet: Fleet, endpoint_map: EndpointMap
+    registry: WorkerRegistry, fleet: Fleet, endpoint_map: EndpointMap
 ) -> router_pb2.ListWorkersResponse:
     """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
     listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}

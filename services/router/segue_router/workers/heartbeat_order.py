@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from segue.controller.discovery import Registry
+from segue.controller.discovery import WorkerRegistry
 
 _TIMEOUT_S = 0.05
 
@@ -28,7 +28,7 @@ class _Waiter:
 class HeartbeatOrder:
     """Run callbacks once a given heartbeat has arrived, its worker is lost, or `timeout_s` has passed."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: WorkerRegistry) -> None:
         self.timeout_s = _TIMEOUT_S
         self._registry = registry
         self._waiters: dict[str, list[_Waiter]] = {}

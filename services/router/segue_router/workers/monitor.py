@@ -75,7 +75,7 @@ class WorkerMonitor:
         machine: RouterMachine,
         feed: Callable[[RouterEvent], None],
     ) -> None:
-        self.registry = discovery.Registry(knobs)
+        self.registry = discovery.WorkerRegistry(knobs)
         self.fleet = fleet
         self.order = HeartbeatOrder(self.registry)
         self.losses: Counter[str] = Counter()

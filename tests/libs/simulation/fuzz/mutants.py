@@ -9,7 +9,7 @@ from itertools import product
 from typing import Any
 from unittest.mock import patch
 
-from segue.controller.discovery import Registry, Rejection
+from segue.controller.discovery import Rejection, WorkerRegistry
 from segue.controller.fences import Fence, FenceName, RouterFence, WorkerFence
 from segue.controller.protocol import DeclineReason
 from segue.controller.router import machine as router
@@ -55,20 +55,20 @@ def _without_fence(disabled: FenceName) -> AbstractContextManager[Any]:
 
 
 def _without_rejection(disabled: Rejection) -> AbstractContextManager[Any]:
-    original_rejection, original_opened = Registry._rejection, Registry.tunnel_opened
+    original_rejection, original_opened = WorkerRegistry._rejection, WorkerRegistry.tunnel_opened
 
-    def rejection(self: Registry, *arguments: Any) -> Rejection | None:
+    def rejection(self: WorkerRegistry, *arguments: Any) -> Rejection | None:
         reason = original_rejection(self, *arguments)
         return None if reason is disabled else reason
 
-    def tunnel_opened(self: Registry, tunnel: int, worker_id: str, *arguments: Any) -> Any:
+    def tunnel_opened(self: WorkerRegistry, tunnel: int, worker_id: str, *arguments: Any) -> Any:
         if disabled is Rejection.KNOWN_TUNNEL:
             self._tunnels.pop(tunnel, None)
         if disabled is Rejection.OLD_EPOCH:
             self._newest_epochs.pop(worker_id, None)
         return original_opened(self, tunnel, worker_id, *arguments)
 
-    return patch.multiple(Registry, _rejection=rejection, tunnel_opened=tunnel_opened)
+    return patch.multiple(WorkerRegistry, _rejection=rejection, tunnel_opened=tunnel_opened)
 
 
 def _without_decline(disabled: DeclineReason) -> AbstractContextManager[Any]:
