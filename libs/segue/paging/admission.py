@@ -185,12 +185,12 @@ class Admission:
 
         A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
         """
-        chain = [node for node in request.chain if node.chunk.end < len(request.tokens)]
+        chain = [entry for entry in request.chain if entry.chunk.end < len(request.tokens)]
         cached_tokens = match.end if match else 0
         if not chain or chain[-1].chunk.end <= cached_tokens or not chain_matches(chain, request.tokens):
             return match, ()
         start = self._sizes.chunk_start(cached_tokens)
-        chunks = tuple(node for node in chain if node.chunk.start >= start)
+        chunks = tuple(entry for entry in chain if entry.chunk.start >= start)
         if not chunks or chunks[0].chunk.start != start:
             return match, ()
         if start == 0:
@@ -343,8 +343,8 @@ def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
 def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
     """Return whether the chunks are consecutive and their hashes match the prompt."""
     position, parent = chain[0].chunk.start, chain[0].chunk.parent
-    for node in chain:
-        chunk = node.chunk
+    for entry in chain:
+        chunk = entry.chunk
         if chunk.start != position or chunk.parent != parent:
             return False
         try:

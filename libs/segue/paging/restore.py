@@ -39,11 +39,11 @@ class RestoreTracker:
             first_page = max(sizes.chunk_start(window_start(group.window, end)), sequence.end) // sizes.page
             if group.window:
                 self._map_window(reservation, group_id, range(first_page, sizes.num_pages(end)))
-            for node, groups in zip(chunks, targets, strict=True):
-                groups.extend(self._start_loads(reservation, group_id, first_page, node.chunk))
+            for entry, groups in zip(chunks, targets, strict=True):
+                groups.extend(self._start_loads(reservation, group_id, first_page, entry.chunk))
         return tuple(
-            ChunkPages(node, tuple(sequence.tokens[node.chunk.start : node.chunk.end]), tuple(groups))
-            for node, groups in zip(chunks, targets, strict=True)
+            ChunkPages(entry, tuple(sequence.tokens[entry.chunk.start : entry.chunk.end]), tuple(groups))
+            for entry, groups in zip(chunks, targets, strict=True)
         )
 
     def mark_loaded(self, reservation: Reservation | None, chunk: ChunkPages) -> int:

@@ -62,7 +62,7 @@ class ScriptedRestorer:
             if self._paused and index == 1:
                 await asyncio.wait_for(self.resume.wait(), TIMEOUT_S)
             await self._engine.load(plan.assignment, chunk, [])
-            end = chunk.node.chunk.end
+            end = chunk.entry.chunk.end
             on_loaded(LoadedChunk(end, Tier.SSD, 1_000))
         return RestoreOutcome(RestoreEnd.STOPPED if stop.is_set() else outcome, end)
 

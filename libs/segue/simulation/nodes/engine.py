@@ -156,7 +156,7 @@ class Engine:
         self._fetch_next(job, fills)
 
     def _fetch_next(self, job: _Job, fills: list[ChunkPages]) -> None:
-        tier = self._env.storage.nearest_tier(self._spec.name, fills[0].node.chunk.hash) if fills else None
+        tier = self._env.storage.nearest_tier(self._spec.name, fills[0].entry.chunk.hash) if fills else None
         if tier is None:
             self._end_restore(job)
             return
@@ -165,11 +165,11 @@ class Engine:
 
     def _on_fetched(self, job: _Job, fills: list[ChunkPages], tier: Tier) -> None:
         fill, *remaining = fills
-        if not self._env.storage.read(self._spec.name, fill.node.chunk.hash, tier):
+        if not self._env.storage.read(self._spec.name, fill.entry.chunk.hash, tier):
             self._end_restore(job)
             return
         self._cache.load(job.assignment, fill)
-        job.cached = fill.node.chunk.end
+        job.cached = fill.entry.chunk.end
         job.restored += (TierTokens(tier, len(fill.tokens), len(fill.tokens) * workload.BYTES_PER_TOKEN),)
         self._env.restored_tokens[tier.name] += len(fill.tokens)
         self._fetch_next(job, remaining)

@@ -260,12 +260,12 @@ class ChunkLoad:
     """The parts of one stored chunk that the engine needs.
 
     Attributes:
-        node: The chunk's catalog entry.
+        entry: The chunk's catalog entry.
         tokens: The request's token ids in this chunk, for verifying the stored objects.
         ranges: The ranges to load. A sliding-window group is absent if the chunk lies before its window.
     """
 
-    node: ChunkEntry
+    entry: ChunkEntry
     tokens: tuple[int, ...]
     ranges: tuple[GroupRange, ...]
 

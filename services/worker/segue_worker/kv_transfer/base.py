@@ -41,7 +41,7 @@ class RestorePlan:
     @property
     def start(self) -> int:
         """Token position at the start of the first chunk."""
-        return self.chunks[0].node.chunk.start if self.chunks else self.boundary
+        return self.chunks[0].entry.chunk.start if self.chunks else self.boundary
 
 
 @dataclass(frozen=True, slots=True)

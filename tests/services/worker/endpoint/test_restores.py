@@ -49,7 +49,7 @@ async def test_a_partial_restore_loads_the_window_of_the_shorter_prefix() -> Non
         assert (usage.cached_tokens, usage.restored_tokens, usage.computed_tokens) == (768, 768, 732)
         await worker.wait_idle()
     retried = restorer.plans[1].chunks
-    assert [chunk.node.chunk.end for chunk in retried] == [256, 512, 768]
+    assert [chunk.entry.chunk.end for chunk in retried] == [256, 512, 768]
     assert {part.group for chunk in retried for part in chunk.ranges} == {LAYOUT.groups[1].name}
 
 
@@ -70,7 +70,7 @@ async def test_a_restore_that_starts_mid_prompt_needs_the_prefix_on_the_device()
         assert (await offer_restore(worker, router, start=512)).reply.reason is DeclineReason.PREFIX_GONE
         await router.generate(PROMPT[:700])
         usage = (await (await offer_restore(worker, router, start=512)).finish()).usage
-        assert restorer.plans[0].chunks[0].node.chunk.start == 512
+        assert restorer.plans[0].chunks[0].entry.chunk.start == 512
         assert (usage.cached_tokens, usage.restored_tokens) == (1_488, 976)
         await worker.wait_idle()
 

@@ -113,7 +113,7 @@ class Driver:
 
     async def load(self, run: Run, plan: Sequence[ChunkLoad], objects: StoredObjects) -> None:
         for chunk in plan:
-            views = [view_object(bytearray(objects[chunk.node.chunk.hash, part.group])) for part in chunk.ranges]
+            views = [view_object(bytearray(objects[chunk.entry.chunk.hash, part.group])) for part in chunk.ranges]
             await self.engine.load(run.assignment, chunk, views)
 
     def fill_cache(self) -> list[Run]:

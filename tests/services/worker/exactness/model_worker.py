@@ -156,13 +156,13 @@ class ModelWorker(Worker):
         """Wait until this worker knows `peer`, and rewrite a chain so that the peer's SSD is its only source."""
         volume = peer.storage.volume_id
         await until(lambda: self.storage.tiers.peers.find(volume))
-        nodes = []
-        for node in chain:
+        entries = []
+        for entry in chain:
             replicas = (
-                Replica(volume, item.group, ReplicaState.READY, item.content_id) for item in node.chunk.receipts
+                Replica(volume, item.group, ReplicaState.READY, item.content_id) for item in entry.chunk.receipts
             )
-            nodes.append(replace(node, chunk=replace(node.chunk, receipts=()), replicas=tuple(replicas)))
-        return tuple(nodes)
+            entries.append(replace(entry, chunk=replace(entry.chunk, receipts=()), replicas=tuple(replicas)))
+        return tuple(entries)
 
     async def evict_all(self) -> None:
         """Empty the device's prefix cache by briefly reserving all its pages."""

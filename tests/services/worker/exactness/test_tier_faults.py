@@ -122,31 +122,31 @@ async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for chain in conversations.chains.values():
-            keys = [receipt.key for node in chain for receipt in node.chunk.receipts]
+            keys = [receipt.key for entry in chain for receipt in entry.chunk.receipts]
             for key, body in zip(keys, damage([bucket.get(key) for key in keys], kind), strict=True):
                 bucket.put(key, body)
         assert await conversations.resume(worker) == set()
         assert worker.storage.counts.restore.corrupt > 0
 
 
-def forge_collision(bucket: Bucket, node: ChunkEntry) -> ChunkEntry:
+def forge_collision(bucket: Bucket, entry: ChunkEntry) -> ChunkEntry:
     """Store valid objects that have the chunk's hash but other tokens, and return an entry that points to them."""
-    receipts, length = [], node.chunk.end - node.chunk.start
-    for receipt in node.chunk.receipts:
+    receipts, length = [], entry.chunk.end - entry.chunk.start
+    for receipt in entry.chunk.receipts:
         view = objects.view_object(bucket.get(receipt.key))
         zeros = dict.fromkeys(view.group.layers, bytes(length * view.group.tensor_bytes_per_token))
-        with patch.object(objects, "node_hash", return_value=node.chunk.hash):
+        with patch.object(objects, "node_hash", return_value=entry.chunk.hash):
             forged = objects.encode_object(view.metadata, view.group, [7] * length, zeros, zeros)
         bucket.put(forged.key.text, forged.to_bytes())
         receipts.append(replace(receipt, key=forged.key.text, content_id=forged.content_id, size=forged.size))
-    return replace(node, chunk=replace(node.chunk, receipts=tuple(receipts)))
+    return replace(entry, chunk=replace(entry.chunk, receipts=tuple(receipts)))
 
 
 async def test_a_hash_collision_falls_back_to_prefill(folder, stores, conversations, s3_server) -> None:
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for turn, chain in conversations.chains.items():
-            conversations.chains[turn] = tuple(forge_collision(Bucket(s3_server), node) for node in chain)
+            conversations.chains[turn] = tuple(forge_collision(Bucket(s3_server), entry) for entry in chain)
         assert await conversations.resume(worker) == set()
         assert worker.storage.counts.restore.corrupt > 0
 

@@ -210,11 +210,11 @@ class PagedEngine(Engine):
 
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         targets = self.pool.plan_restore(assignment, chunks)
-        self._load_targets[assignment] = {target.node.chunk.hash: target for target in targets}
+        self._load_targets[assignment] = {target.entry.chunk.hash: target for target in targets}
         return tuple(_without_page_ids(target) for target in targets)
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
-        target = self._load_targets[assignment][chunk.node.chunk.hash]
+        target = self._load_targets[assignment][chunk.entry.chunk.hash]
         await self._write_pages(target.groups, objects)
         self.pool.mark_loaded(assignment, target)
 
@@ -269,4 +269,4 @@ class PagedEngine(Engine):
 
 def _without_page_ids(target: ChunkPages) -> ChunkLoad:
     ranges = tuple(GroupRange(pages.group, pages.start, pages.end) for pages in target.groups)
-    return ChunkLoad(target.node, target.tokens, ranges)
+    return ChunkLoad(target.entry, target.tokens, ranges)

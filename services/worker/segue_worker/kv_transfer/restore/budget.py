@@ -56,7 +56,7 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
             if group.window
         )
 
-    return frozenset(filter(has_all_windows, (chunk.node.chunk.end for chunk in plan.chunks)))
+    return frozenset(filter(has_all_windows, (chunk.entry.chunk.end for chunk in plan.chunks)))
 
 
 class RestoreBudget:

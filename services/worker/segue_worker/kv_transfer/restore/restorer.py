@@ -125,12 +125,12 @@ class ChunkRestorer:
         """Copy a fetched chunk to the device and account for it."""
         views = [fetched.verified.view for fetched in objects]
         await self._engine.load(plan.assignment, chunk, views)
-        self._usage.record(plan.fingerprint, chunk.node.chunk.hash)
+        self._usage.record(plan.fingerprint, chunk.entry.chunk.hash)
         self._counts.chunks += 1
         for fetched in objects:
             self._counts.add_restored_bytes(fetched.kind, fetched.verified.view.data.nbytes)
         slowest = max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
-        return LoadedChunk(chunk.node.chunk.end, slowest, sum(view.data.nbytes for view in views))
+        return LoadedChunk(chunk.entry.chunk.end, slowest, sum(view.data.nbytes for view in views))
 
 
 def _plan_requests(plan: RestorePlan, layout: Layout) -> tuple[list[list[ObjectRequest]], IdentityError | None]:
@@ -145,14 +145,14 @@ def _plan_requests(plan: RestorePlan, layout: Layout) -> tuple[list[list[ObjectR
 
 
 def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: str) -> ObjectRequest:
-    chunk = load.node.chunk
+    chunk = load.entry.chunk
     return ObjectRequest(
         ObjectMetadata(plan.fingerprint, chunk.parent, chunk.hash, plan.owner, group, chunk.start, chunk.end),
         layout.group(group),
         load.tokens,
         s3_content_id=next((receipt.content_id for receipt in chunk.receipts if receipt.group == group), ""),
         replicas=tuple(
-            replica for replica in load.node.replicas if replica.group == group and replica.state is ReplicaState.READY
+            replica for replica in load.entry.replicas if replica.group == group and replica.state is ReplicaState.READY
         ),
     )
 

@@ -58,8 +58,8 @@ def test_a_restore_wastes_at_most_its_prediction_and_the_slack(costs, layout, pr
             elapsed_ms = max(elapsed_ms, budget.limit_ms(position))
             break
         elapsed_ms += fetch_ms
-        if chunk.node.chunk.end in resumable:
-            position = chunk.node.chunk.end
+        if chunk.entry.chunk.end in resumable:
+            position = chunk.entry.chunk.end
     total_ms = elapsed_ms + predict_prefill_ms(costs, position, plan.boundary)
     prefill_only_ms = predict_prefill_ms(costs, 0, plan.boundary)
     assert total_ms <= prefill_only_ms + predicted_ms + max(300.0, 0.1 * prefill_only_ms) + 1e-6

@@ -119,7 +119,7 @@ class FakeEngine:
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         for group_range, view in zip(chunk.ranges, objects, strict=True):
-            self.loaded[chunk.node.chunk.hash, group_range.group] = read_kv(view)
+            self.loaded[chunk.entry.chunk.hash, group_range.group] = read_kv(view)
 
     def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, GroupKV] | None:
         groups = self.resident.get(token_range.hash)

@@ -134,7 +134,7 @@ class StorageWorker:
         loaded: list[LoadedChunk] = []
         async with asyncio.timeout(TIMEOUT_S):
             outcome = await self.storage.restorer.restore(plan, loaded.append, stop or asyncio.Event())
-        planned_ends = [chunk.node.chunk.end for chunk in plan.chunks]
+        planned_ends = [chunk.entry.chunk.end for chunk in plan.chunks]
         assert [chunk.end for chunk in loaded] == [end for end in planned_ends if end <= outcome.boundary]
         return outcome, loaded
 
@@ -156,7 +156,7 @@ class StorageWorker:
         reference = FakeEngine(self.model.layout, computed_by)
         for chunk in plan.chunks:
             for group_range in chunk.ranges:
-                key = (chunk.node.chunk.hash, group_range.group)
+                key = (chunk.entry.chunk.hash, group_range.group)
                 identical = self.engine.loaded[key] == reference.kv(*key, len(chunk.tokens))
                 assert identical, f"{key} was restored with different bytes"
         return [chunk.tier for chunk in loaded]
