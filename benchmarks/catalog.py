@@ -16,8 +16,7 @@ from typing import Any
 import grpc
 
 from benchmarks.support.report import spread, write_report
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Put
 from segue_catalog.facts.schema import encode_proto
 from segue_catalog.parallel import batched, gather
@@ -48,7 +47,9 @@ async def lookup_ms(setup: RunningCatalog, stub: Any, fingerprint: str) -> float
     tenant, tokens = Tenant(fingerprint), make_tokens(range(LOOKUP_CHUNKS))
     chunks = tenant.chain(tokens)
     await setup.write_records(tenant, chunks)
-    await stub.SetReplica(pb.SetReplicaRequest(updates=[tenant.replica_update(chunk.hash, VOLUME) for chunk in chunks]))
+    await stub.SetReplica(
+        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(chunk.hash, VOLUME) for chunk in chunks])
+    )
     request = tenant.lookup(tokens)
     started = time.perf_counter()
     response = await stub.Lookup(request)
@@ -63,9 +64,9 @@ async def published_chunks_per_s(setup: RunningCatalog, stub: Any, fingerprint: 
     chains = [tenant.chain(make_tokens([token] * CHUNKS_PER_CALL)) for token in range(PUBLISHERS * CALLS_PER_PUBLISHER)]
     await setup.upload(tenant, [chunk for chain in chains for chunk in chain])
 
-    async def publish(share: Sequence[list[pb.Chunk]]) -> None:
+    async def publish(share: Sequence[list[chunks_pb2.Chunk]]) -> None:
         for chain in share:
-            await stub.Publish(pb.PublishRequest(fingerprint=fingerprint, chunks=chain))
+            await stub.Publish(chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=chain))
 
     started = time.perf_counter()
     await gather(publish(share) for share in batched(chains, CALLS_PER_PUBLISHER))

@@ -36,6 +36,9 @@ def generate(out: Path) -> Path:
     )
     if status != 0:
         raise SystemExit(f"protoc failed with status {status}")
+    for path in sorted(out.rglob("*_pb2_grpc.py")):
+        if "Servicer" not in path.read_text():  # protoc writes this module also for a file without a service.
+            path.unlink()
     for path in sorted([*out.rglob("*.py"), *out.rglob("*.pyi")]):
         path.write_text(IMPORT.sub("from segue.contracts.v1 import", path.read_text()))
     for package in (out / "segue", out / "segue" / "v1"):

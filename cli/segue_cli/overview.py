@@ -17,7 +17,14 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, router_pb2, router_pb2_grpc
+from segue.contracts.v1 import (
+    catalog_pb2_grpc,
+    common_pb2,
+    decisions_pb2,
+    registration_pb2,
+    router_pb2,
+    router_pb2_grpc,
+)
 from segue.service.access import Role
 from segue_cli.connection import Target, describe_error
 from segue_cli.decisions.records import outcome_name, tier_name
@@ -132,7 +139,7 @@ class ClusterReader:
         traffic = await self._read_traffic()  # This also refreshes the model names.
         return Overview(str(self._router_target.address), *await self._read_fleet(), *traffic)
 
-    async def decisions(self, request_id: str) -> Sequence[catalog_pb2.DecisionRecord]:
+    async def decisions(self, request_id: str) -> Sequence[decisions_pb2.DecisionRecord]:
         """Return a request's decision records, oldest first. There are none until its router has written them.
 
         Raises:
@@ -140,7 +147,7 @@ class ClusterReader:
         """
         if self._catalog is None:
             raise ConnectionError(NO_CATALOG)
-        request = catalog_pb2.GetDecisionRequest(request_id=request_id)
+        request = decisions_pb2.GetDecisionRequest(request_id=request_id)
         try:
             return list((await self._catalog.GetDecision(request, timeout=RPC_TIMEOUT_S)).records)
         except grpc.aio.AioRpcError as error:
@@ -163,9 +170,9 @@ class ClusterReader:
         async with self._traffic_lock:
             if self._catalog is not None and time.monotonic() >= self._traffic_expires_s:
                 from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
-                query = catalog_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
+                query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
                 try:
-                    models = await self._catalog.ListModels(catalog_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
+                    models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
                     self._model_names = {key: served.name for served in models.names for key in served.fingerprints}
                     page = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
                     self._traffic = summarize_traffic(page.records), None
@@ -216,7 +223,7 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
     )
 
 
-def summarize_traffic(records: Iterable[catalog_pb2.DecisionRecord]) -> Traffic:
+def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffic:
     """Count each request once. Later slices and resumed streams are left out, because they would inflate the hits."""
     first_plans = sorted((record for record in records if not record.resumed_at), key=lambda record: record.decided_ms)
     requests = list({record.request_id: _summarize_request(record) for record in first_plans}.values())[::-1]
@@ -233,7 +240,7 @@ def summarize_traffic(records: Iterable[catalog_pb2.DecisionRecord]) -> Traffic:
     )
 
 
-def _summarize_request(record: catalog_pb2.DecisionRecord) -> Request:
+def _summarize_request(record: decisions_pb2.DecisionRecord) -> Request:
     answered = next((attempt for attempt in record.attempts if attempt.HasField("measured_ttft_ms")), None)
     attempt = answered or record.attempts[-1]
     return Request(

@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2, pool_pb2, router_pb2
+from segue.contracts.v1 import decisions_pb2, pool_pb2, router_pb2
 from segue.service.access import Role
 from segue_cli.demo.api_client import Answer
 from segue_cli.embedded.children import Sink
@@ -95,9 +95,9 @@ async def wait_for_pool(
 
 async def recorded_attempts(
     deployment: Deployment, request_id: str, at_least: int = 1
-) -> list[catalog_pb2.DecisionAttempt]:
+) -> list[decisions_pb2.DecisionAttempt]:
     """Return a request's attempts from its decision records, which routers write in delayed batches."""
-    request = catalog_pb2.GetDecisionRequest(request_id=request_id)
+    request = decisions_pb2.GetDecisionRequest(request_id=request_id)
     async for _ in poll(f"{at_least} attempts of {request_id} are recorded"):
         try:
             response = await deployment.admin.catalog.GetDecision(request, timeout=TIMEOUT_S)

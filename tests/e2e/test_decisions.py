@@ -10,7 +10,7 @@ import pytest
 
 from segue.continuation.chain import plan, root
 from segue.continuation.tenancy import DEFAULT_TENANT
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import chunks_pb2
 from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_segue
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant
@@ -40,7 +40,7 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
     hashes = [node.hash for node in chain.nodes]
     assert hashes[:2] == [chunk.hash for chunk in plan(root(chain.fingerprint, salt), answer.processed).chunks]
     assert max(explained.ranked, key=lambda candidate: candidate.cached_tokens).prefix_hash in hashes
-    lookup = catalog_pb2.LookupRequest(fingerprint=chain.fingerprint, tenant_salt=salt, tokens=answer.all_tokens)
+    lookup = chunks_pb2.LookupRequest(fingerprint=chain.fingerprint, tenant_salt=salt, tokens=answer.all_tokens)
     stored = await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)
     assert {node.hash for node in chain.nodes if node.durable} == {
         entry.chunk.hash for entry in (*stored.entries, stored.tail)

@@ -10,8 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import router_pb2
+from segue.contracts.v1 import registration_pb2, router_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
 from segue_catalog.facts.schema import Keys
@@ -73,7 +72,7 @@ async def registrations(etcd: EtcdClient, count: int) -> dict[tuple[str, int], i
             leased = [kv async for page in etcd.scan(Keys("segue/").workers) for kv in page if kv.lease]
             if len(leased) == count:
                 break
-    endpoints = {kv.lease: pb.Endpoint.FromString(kv.value) for kv in leased}
+    endpoints = {kv.lease: registration_pb2.Endpoint.FromString(kv.value) for kv in leased}
     return {(endpoint.worker, endpoint.epoch): lease for lease, endpoint in endpoints.items()}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import registration_pb2
 from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
 from segue.controller.protocol import Heartbeat
 from segue.controller.wire.convert import to_proto
@@ -43,10 +43,10 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses() -> Non
         async with FaultProxy(host, int(port)) as proxy, router_running(pool={"flap_s": 0}) as harness:
             recorder = HeartbeatRecorder(harness.router.monitor.registry)
             model = to_proto(worker.model)
-            assert isinstance(model, catalog_pb2.Model)
+            assert isinstance(model, registration_pb2.Model)
             harness.catalog.names["m"] = [model]
             await harness.catalog.put(
-                catalog_pb2.Endpoint(
+                registration_pb2.Endpoint(
                     worker="w", epoch=EPOCH, address=proxy.address, family="ipv4", models=[worker.model.fingerprint]
                 )
             )

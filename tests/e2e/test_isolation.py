@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from segue.continuation.tenancy import owner
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue_cli.cache.client import iter_chunks
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.embedded.cluster import ClusterSpec, run_cluster
@@ -84,9 +84,13 @@ async def test_two_variants_behind_one_name_keep_their_caches_apart(
         tenant = Tenant("tenant", cluster.tenant_secret)
         variants: dict[str, str] = {}  # The served name of each fingerprint.
         for name in generations:
-            resolved = await admin.catalog.ResolveName(pb.ResolveNameRequest(name=name), timeout=TIMEOUT_S)
+            resolved = await admin.catalog.ResolveName(
+                registration_pb2.ResolveNameRequest(name=name), timeout=TIMEOUT_S
+            )
             variants[resolved.models[0].fingerprint] = name
-        await admin.catalog.SetName(pb.SetNameRequest(name="both", fingerprints=list(variants)), timeout=TIMEOUT_S)
+        await admin.catalog.SetName(
+            registration_pb2.SetNameRequest(name="both", fingerprints=list(variants)), timeout=TIMEOUT_S
+        )
 
         async def complete(name: str, prompt: list[int]) -> tuple[str, bool]:
             """Return the variant that answered, and whether it reused any KV cache."""

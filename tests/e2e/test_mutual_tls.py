@@ -18,8 +18,12 @@ from minio import Minio
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import (
-    catalog_pb2,
+    catalog_pb2,  # noqa: F401 - adds the Catalog service to DESCRIPTORS
     catalog_pb2_grpc,
+    chunks_pb2,
+    decisions_pb2,
+    maintenance_pb2,
+    registration_pb2,
     router_pb2,
     router_pb2_grpc,
     worker_pb2,
@@ -78,16 +82,16 @@ class Secured:
             if sum(text in line for line in self.log) >= times:
                 return
 
-    async def store_prompt(self, seed: int) -> tuple[list[int], str, list[catalog_pb2.ChunkEntry]]:
+    async def store_prompt(self, seed: int) -> tuple[list[int], str, list[chunks_pb2.ChunkEntry]]:
         """Checkpoint a prompt of two chunks. Return its tokens, the worker whose SSD has it, and its chunks."""
         admin, prompt = self.deployment.admin, random_prompt(515, seed)
         home = (await self.deployment.api.complete(prompt, 2)).served.worker
         endpoint = await self.endpoint(home)
         await admin.wait_until_durable(prompt, endpoint.volume_id)
-        lookup = catalog_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=self.tenant.salt, tokens=prompt)
+        lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=self.tenant.salt, tokens=prompt)
         return prompt, home, list((await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
 
-    async def endpoint(self, worker: str) -> catalog_pb2.Endpoint:
+    async def endpoint(self, worker: str) -> registration_pb2.Endpoint:
         async with self.channel(Role.VIEWER, Role.WORKER, worker) as channel:
             stub = worker_pb2_grpc.WorkerStub(channel)
             return (await stub.Describe(worker_pb2.DescribeRequest(), timeout=TIMEOUT_S, wait_for_ready=True)).endpoint
@@ -216,7 +220,9 @@ async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secure
     # The new catalog process has never trusted the old CA, and its clients keep the channels that they started with.
     cluster.catalog.kill()
     await cluster.catalog.wait_restarted(1)
-    await deployment.admin.catalog.ListModels(catalog_pb2.ListModelsRequest(), timeout=TIMEOUT_S, wait_for_ready=True)
+    await deployment.admin.catalog.ListModels(
+        registration_pb2.ListModelsRequest(), timeout=TIMEOUT_S, wait_for_ready=True
+    )
     body = {"model": "tiny", "input": "Hi", "max_output_tokens": 16}
     async for _ in poll("the ingress stores responses again"):
         created = (await deployment.http.post(f"{cluster.base_url}/responses", json=body)).json()
@@ -241,7 +247,7 @@ async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
             secured.channel(role, Role.WORKER, first.served.worker) as worker,
         ):
             responses = (
-                await catalog_pb2_grpc.CatalogStub(catalog).ListDecisions(catalog_pb2.ListDecisionsRequest()),
+                await catalog_pb2_grpc.CatalogStub(catalog).ListDecisions(decisions_pb2.ListDecisionsRequest()),
                 await router_pb2_grpc.RouterStub(router).ListWorkers(router_pb2.ListWorkersRequest()),
                 (await worker_pb2_grpc.WorkerStub(worker).Describe(worker_pb2.DescribeRequest())).observation,
             )
@@ -277,12 +283,12 @@ async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secu
         group=chunk.receipts[0].group,
         content_id=chunk.receipts[0].content_id,
     )
-    rogue = catalog_pb2.Endpoint(worker="rogue", address="127.0.0.1:1", models=endpoint.models)
+    rogue = registration_pb2.Endpoint(worker="rogue", address="127.0.0.1:1", models=endpoint.models)
     attacks = (
-        (Role.CATALOG, "segue.v1.Catalog/ListChunks", catalog_pb2.ListChunksRequest()),
+        (Role.CATALOG, "segue.v1.Catalog/ListChunks", chunks_pb2.ListChunksRequest()),
         (Role.WORKER, "segue.v1.Worker/FetchChunk", fetch),
-        (Role.CATALOG, "segue.v1.Catalog/Register", catalog_pb2.RegisterRequest(endpoint=rogue, names=["tiny"])),
-        (Role.CATALOG, "segue.v1.Catalog/Purge", catalog_pb2.PurgeRequest(owner=chunk.owner)),
+        (Role.CATALOG, "segue.v1.Catalog/Register", registration_pb2.RegisterRequest(endpoint=rogue, names=["tiny"])),
+        (Role.CATALOG, "segue.v1.Catalog/Purge", maintenance_pb2.PurgeRequest(owner=chunk.owner)),
     )
     for server, method, request in attacks:
         for caller in (Role.VIEWER, Role.INGRESS, Role.ROUTER, None):

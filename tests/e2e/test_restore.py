@@ -11,7 +11,7 @@ import pytest
 from minio import Minio
 
 from segue.continuation.tenancy import DEFAULT_TENANT
-from segue.contracts.v1 import catalog_pb2, worker_pb2, worker_pb2_grpc
+from segue.contracts.v1 import chunks_pb2, worker_pb2, worker_pb2_grpc
 from segue_cli.demo.admin_client import describe
 from segue_cli.demo.api_client import Answer
 from segue_cli.exactness import Generation, ReferenceModel
@@ -80,7 +80,7 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
 
     prompt, worker = [*stored_tokens, 7, 8, 9], deployment.cluster.workers["worker-0"]
     (fingerprint,) = (await describe(worker.target)).endpoint.models
-    lookup = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=tenant.salt, tokens=prompt)
+    lookup = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=tenant.salt, tokens=prompt)
     stored = await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)
     chain = [*stored.entries, stored.tail]
     assert [entry.chunk.end for entry in chain] == [256, 512, 768, 784]

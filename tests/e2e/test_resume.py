@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import decisions_pb2
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.children import Child
 from segue_cli.exactness import ReferenceModel
@@ -82,7 +82,7 @@ async def test_prompt_that_crashes_two_workers_is_quarantined(soak: bool) -> Non
         failed = await record_stream(deployment, prefix + trigger, fields)
         assert failed.status == 500 and failed.request_id and failed.request_id in failed.errors[0]
         attempts = await recorded_attempts(deployment, failed.request_id, at_least=2)
-        lost = {catalog_pb2.ATTEMPT_OUTCOME_WORKER_LOST, catalog_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED}
+        lost = {decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, decisions_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED}
         assert len(attempts) == 2 and {attempt.outcome for attempt in attempts} <= lost
 
         repeated = await record_stream(deployment, prefix + trigger, fields)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, decisions_pb2, registration_pb2
 from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
 from segue.service.transport import Transport
@@ -53,12 +53,12 @@ class CatalogProcess:
             await self._process.wait()
 
 
-async def register(stub: Any, endpoint: catalog_pb2.Endpoint, epoch: int = 0) -> catalog_pb2.RegisterResponse:
-    request = catalog_pb2.RegisterRequest(endpoint=endpoint, models=[model()], names=["m"], epoch=epoch)
+async def register(stub: Any, endpoint: registration_pb2.Endpoint, epoch: int = 0) -> registration_pb2.RegisterResponse:
+    request = registration_pb2.RegisterRequest(endpoint=endpoint, models=[model()], names=["m"], epoch=epoch)
     async with asyncio.timeout(60):
         while True:
             try:
-                response: catalog_pb2.RegisterResponse = await stub.Register(request, timeout=2)
+                response: registration_pb2.RegisterResponse = await stub.Register(request, timeout=2)
             except grpc.aio.AioRpcError:
                 await asyncio.sleep(0.1)  # not up yet
             else:
@@ -104,7 +104,7 @@ async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_serve
                 # Decisions made during the outage are recorded exactly once.
                 counters = router.decision_writer.counters
                 await eventually(lambda: counters.waiting == 0 and counters.appended == 4, "decisions appended")
-                stored = await stub.ListDecisions(catalog_pb2.ListDecisionsRequest())
+                stored = await stub.ListDecisions(decisions_pb2.ListDecisionsRequest())
                 assert len(stored.records) == 4 == len({record.request_id for record in stored.records})
                 assert all(record.worker == "w0" and record.terms for record in stored.records)
                 assert counters.failures >= 1 and counters.dropped == 0

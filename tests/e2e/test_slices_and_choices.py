@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import decisions_pb2
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.service.transport import Transport
 from segue.tunnel import Registry
@@ -95,7 +95,7 @@ async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client,
     sliced.assert_equals(whole)
     assert sliced.result.usage == whole.result.usage and len(sliced.result.attempts) == 1
     attempts = await recorded_attempts(deployment, request.request_id, at_least=10)
-    assert {attempt.outcome for attempt in attempts} == {catalog_pb2.ATTEMPT_OUTCOME_COMPLETED}
+    assert {attempt.outcome for attempt in attempts} == {decisions_pb2.ATTEMPT_OUTCOME_COMPLETED}
     assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [300]
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import registration_pb2
 from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
@@ -101,7 +101,7 @@ class TestV2Runner:
         python = vllm_python_with_runner("v2", tmp_path_factory.mktemp("runner"))
         limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
         async with deploy_vllm(str(folder), vllm_python=python, **limits) as deployment:
-            name = catalog_pb2.ResolveNameRequest(name=deployment.model)
+            name = registration_pb2.ResolveNameRequest(name=deployment.model)
             (model,) = (await deployment.admin.catalog.ResolveName(name, timeout=TIMEOUT_S)).models
             assert "-v2-" in model.variant
             yield deployment

@@ -16,7 +16,7 @@ from k8s.check import ROOT, render
 from k8s.rules import Rendering, environment
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.continuation.keys import parse_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue.s3.client import S3Client
 from segue.s3.errors import StoreDeniedError
 from segue.s3.settings import S3Config
@@ -141,7 +141,7 @@ async def test_permissions_cover_a_chunks_whole_life(stores: Stores) -> None:
                 worker.get(parse_key(key), len(tenant.bodies[key]), timeout_s=60)
         assert all(published.created for published in await catalog.publish(tenant, chunks))
         await catalog.collect()
-        await job_result(catalog.stub.Purge(pb.PurgeRequest(owner=tenant.owner)))
+        await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner)))
         assert not object_keys(chunks) & await catalog.objects()
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
 from segue_cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain
 from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, removals_to_json
@@ -37,7 +37,7 @@ def list_cache(
     as_json: Json = False,
 ) -> None:
     """List the stored KV cache by model and owner."""
-    chunks: list[pb.ListedChunk] = []
+    chunks: list[chunks_pb2.ListedChunk] = []
     by_owner: dict[tuple[str, str], OwnerSummary] = {}
 
     async def command(stub: Any) -> None:
@@ -73,7 +73,7 @@ def show(
 ) -> None:
     """Show one chunk with its ancestors, objects, SSD copies, pin and usage."""
 
-    async def command(stub: Any) -> tuple[pb.ListedChunk, list[pb.Chunk]]:
+    async def command(stub: Any) -> tuple[chunks_pb2.ListedChunk, list[chunks_pb2.Chunk]]:
         listed = await find_chunk(stub, hash_prefix, fingerprint)
         return listed, await read_chain(stub, listed)
 
@@ -125,8 +125,10 @@ def verify(
     document = asdict(result)
     repaired = None
     if repair:
-        request = pb.RepairRequest(fingerprint=fingerprint, owner=owner, dry_run=dry_run)
-        repaired = run(context.obj, lambda stub: follow_job(stub.Repair(request), pb.RepairResponse(), as_json))
+        request = maintenance_pb2.RepairRequest(fingerprint=fingerprint, owner=owner, dry_run=dry_run)
+        repaired = run(
+            context.obj, lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), as_json)
+        )
         missing = [fields_to_json(item) for item in repaired.missing]
         document["repair"] = removals_to_json(repaired, dry_run) | {"pinned": repaired.pinned, "missing": missing}
 
@@ -145,9 +147,10 @@ def verify(
 @app.command()
 def gc(context: typer.Context, dry_run: DryRun = False, as_json: Json = False) -> None:
     """Remove expired chunks and unreferenced objects now."""
-    request = pb.CollectGarbageRequest(dry_run=dry_run)
+    request = maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)
     result = run(
-        context.obj, lambda stub: follow_job(stub.CollectGarbage(request), pb.CollectGarbageResponse(), as_json)
+        context.obj,
+        lambda stub: follow_job(stub.CollectGarbage(request), maintenance_pb2.CollectGarbageResponse(), as_json),
     )
     if result.bucket_owner_mismatch:
         console.print(
@@ -174,9 +177,9 @@ def pin(
 ) -> None:
     """Protect chunks and their ancestors from garbage collection."""
 
-    async def command(stub: Any) -> list[pb.ChunkId]:
+    async def command(stub: Any) -> list[chunks_pb2.ChunkId]:
         chunks = await find_chunk_ids(stub, hashes, fingerprint)
-        response = await stub.Pin(pb.PinRequest(chunks=chunks, pinned_by=pinned_by, reason=reason))
+        response = await stub.Pin(chunks_pb2.PinRequest(chunks=chunks, pinned_by=pinned_by, reason=reason))
         if response.unknown:
             fail(f"pinned all chunks except these, which were just removed: {', '.join(response.unknown)}")
         return chunks
@@ -188,9 +191,9 @@ def pin(
 def unpin(context: typer.Context, hashes: Hashes, fingerprint: Fingerprint = "", as_json: Json = False) -> None:
     """Remove the pins of chunks."""
 
-    async def command(stub: Any) -> list[pb.ChunkId]:
+    async def command(stub: Any) -> list[chunks_pb2.ChunkId]:
         chunks = await find_chunk_ids(stub, hashes, fingerprint)
-        await stub.Unpin(pb.UnpinRequest(chunks=chunks))
+        await stub.Unpin(chunks_pb2.UnpinRequest(chunks=chunks))
         return chunks
 
     _print_hashes("unpinned", run(context.obj, command), as_json)
@@ -208,8 +211,8 @@ def purge(
     """Delete all of one tenant's chunks and stored responses immediately."""
     if not (dry_run or yes):
         typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
-    request = pb.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
-    result = run(context.obj, lambda stub: follow_job(stub.Purge(request), pb.PurgeResponse(), as_json))
+    request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
+    result = run(context.obj, lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json))
     if as_json:
         print_json(removals_to_json(result, dry_run) | {"pinned": result.pinned, "volume_ids": list(result.volume_ids)})
         return
@@ -225,8 +228,10 @@ def rebuild(
     context: typer.Context, fingerprint: Fingerprint = "", dry_run: DryRun = False, as_json: Json = False
 ) -> None:
     """Recreate chunk records from the bucket after etcd has lost its data."""
-    request = pb.RebuildRequest(fingerprint=fingerprint, dry_run=dry_run)
-    result = run(context.obj, lambda stub: follow_job(stub.Rebuild(request), pb.RebuildResponse(), as_json))
+    request = maintenance_pb2.RebuildRequest(fingerprint=fingerprint, dry_run=dry_run)
+    result = run(
+        context.obj, lambda stub: follow_job(stub.Rebuild(request), maintenance_pb2.RebuildResponse(), as_json)
+    )
     if as_json:
         print_json(
             {
@@ -245,7 +250,7 @@ def rebuild(
     typer.echo(f"{result.objects} objects, {result.published} chunks {verb}, {result.already_present} already present")
 
 
-def _print_hashes(action: str, chunks: list[pb.ChunkId], as_json: bool) -> None:
+def _print_hashes(action: str, chunks: list[chunks_pb2.ChunkId], as_json: bool) -> None:
     if as_json:
         print_json({action: [chunk.hash for chunk in chunks]})
     else:

@@ -8,18 +8,24 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, TypeVar
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.connection import console, fail
 from segue_cli.output import bar
 
-JobMessage = TypeVar("JobMessage", pb.CollectGarbageResponse, pb.PurgeResponse, pb.RepairResponse, pb.RebuildResponse)
+JobMessage = TypeVar(
+    "JobMessage",
+    maintenance_pb2.CollectGarbageResponse,
+    maintenance_pb2.PurgeResponse,
+    maintenance_pb2.RepairResponse,
+    maintenance_pb2.RebuildResponse,
+)
 
 
 async def iter_chunks(
     stub: Any, *, fingerprint: str = "", owner: str = "", hash_prefix: str = ""
-) -> AsyncIterator[pb.ListedChunk]:
+) -> AsyncIterator[chunks_pb2.ListedChunk]:
     """Yield all chunks that match the filters."""
-    request = pb.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
+    request = chunks_pb2.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
     while True:
         page = await stub.ListChunks(request)
         for chunk in page.chunks:
@@ -29,9 +35,9 @@ async def iter_chunks(
         request.page_token = page.next_page_token
 
 
-async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> pb.ListedChunk:
+async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> chunks_pb2.ListedChunk:
     """Return the chunk whose hash starts with `hash_prefix`. Exit with an error unless there is exactly one."""
-    match: pb.ListedChunk | None = None
+    match: chunks_pb2.ListedChunk | None = None
     async for chunk in iter_chunks(stub, hash_prefix=hash_prefix, fingerprint=fingerprint):
         if match is not None:
             fail(f"several chunk hashes start with {hash_prefix}: give more digits or --fingerprint")
@@ -41,17 +47,19 @@ async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> pb.Listed
     return match
 
 
-async def find_chunk_ids(stub: Any, hash_prefixes: Iterable[str], fingerprint: str) -> list[pb.ChunkId]:
+async def find_chunk_ids(stub: Any, hash_prefixes: Iterable[str], fingerprint: str) -> list[chunks_pb2.ChunkId]:
     """Resolve abbreviated hashes as `find_chunk` does."""
     matches = [await find_chunk(stub, prefix, fingerprint) for prefix in hash_prefixes]
-    return [pb.ChunkId(fingerprint=listed.fingerprint, hash=listed.chunk.hash) for listed in matches]
+    return [chunks_pb2.ChunkId(fingerprint=listed.fingerprint, hash=listed.chunk.hash) for listed in matches]
 
 
-async def read_chain(stub: Any, listed: pb.ListedChunk) -> list[pb.Chunk]:
+async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_pb2.Chunk]:
     """Return a chunk's ancestors, followed by the chunk itself. Warn and stop at a missing parent."""
     chain = [listed.chunk]
     while chain[0].start:
-        page = await stub.ListChunks(pb.ListChunksRequest(fingerprint=listed.fingerprint, hash_prefix=chain[0].parent))
+        page = await stub.ListChunks(
+            chunks_pb2.ListChunksRequest(fingerprint=listed.fingerprint, hash_prefix=chain[0].parent)
+        )
         if not page.chunks:
             console.print(f"parent {chain[0].parent} is missing: run `segue cache verify`")
             break
@@ -68,7 +76,7 @@ async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, sile
         task = progress.add_task("starting", total=None, note="")
         async for message in stream:
             result.MergeFrom(message)
-            if isinstance(result, pb.RebuildResponse):
+            if isinstance(result, maintenance_pb2.RebuildResponse):
                 note = f"{result.published} published, {len(result.unusable)} unusable"
                 progress.update(task, description=result.phase, completed=result.read, total=result.objects, note=note)
             else:

@@ -11,7 +11,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 
 
 def format_day(day: int) -> str:
@@ -19,22 +19,22 @@ def format_day(day: int) -> str:
     return (dt.date(1970, 1, 1) + dt.timedelta(days=day)).isoformat()
 
 
-def stored_bytes(chunk: pb.Chunk) -> int:
+def stored_bytes(chunk: chunks_pb2.Chunk) -> int:
     """Return the total size of a chunk's objects."""
     return sum(receipt.size for receipt in chunk.receipts)
 
 
-def ready_volumes(listed: pb.ListedChunk) -> set[str]:
+def ready_volumes(listed: chunks_pb2.ListedChunk) -> set[str]:
     """Return the SSD volumes that hold a readable copy of at least one of the chunk's layer groups."""
-    return {replica.volume_id for replica in listed.replicas if replica.state == pb.REPLICA_STATE_READY}
+    return {replica.volume_id for replica in listed.replicas if replica.state == chunks_pb2.REPLICA_STATE_READY}
 
 
-def state_label(replica: pb.Replica) -> str:
-    return str(pb.ReplicaState.Name(replica.state)).removeprefix("REPLICA_STATE_").lower()
+def state_label(replica: chunks_pb2.Replica) -> str:
+    return str(chunks_pb2.ReplicaState.Name(replica.state)).removeprefix("REPLICA_STATE_").lower()
 
 
-def reason_label(item: pb.Collected) -> str:
-    return str(pb.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
+def reason_label(item: maintenance_pb2.Collected) -> str:
+    return str(maintenance_pb2.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
 
 
 @dataclass
@@ -59,7 +59,7 @@ class OwnerSummary:
     last_use_day: int = 0
     replicas: dict[str, int] = field(default_factory=dict)
 
-    def add(self, listed: pb.ListedChunk) -> None:
+    def add(self, listed: chunks_pb2.ListedChunk) -> None:
         chunk = listed.chunk
         self.chunks += not chunk.tail
         self.tails += chunk.tail
@@ -82,7 +82,7 @@ def fields_to_json(message: Message) -> dict[str, Any]:
     return {name: getattr(message, name) for name in message.DESCRIPTOR.fields_by_name}
 
 
-def chunk_to_json(listed: pb.ListedChunk) -> dict[str, Any]:
+def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
     chunk, pin = listed.chunk, listed.pin
     pin_fields = {"pinned_by": pin.pinned_by, "reason": pin.reason, "pinned_ms": pin.pinned_ms}
     return {
@@ -105,7 +105,8 @@ def chunk_to_json(listed: pb.ListedChunk) -> dict[str, Any]:
 
 
 def removals_to_json(
-    result: pb.CollectGarbageResponse | pb.PurgeResponse | pb.RepairResponse, dry_run: bool
+    result: maintenance_pb2.CollectGarbageResponse | maintenance_pb2.PurgeResponse | maintenance_pb2.RepairResponse,
+    dry_run: bool,
 ) -> dict[str, Any]:
     """Convert the removed items and the totals of a maintenance job."""
     return {

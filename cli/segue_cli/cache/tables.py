@@ -18,7 +18,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, state_label, stored_bytes
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def print_summaries(summaries: Iterable[OwnerSummary]) -> None:
         _print(table)
 
 
-def print_chunks(chunks: Iterable[pb.ListedChunk]) -> None:
+def print_chunks(chunks: Iterable[chunks_pb2.ListedChunk]) -> None:
     """Print one table per model and owner with a row per chunk."""
     ordered = sorted(chunks, key=lambda row: (row.fingerprint, row.chunk.owner, row.chunk.start, row.chunk.hash))
     groups = groupby(ordered, key=lambda row: (row.fingerprint, row.chunk.owner))
@@ -76,7 +76,7 @@ def print_chunks(chunks: Iterable[pb.ListedChunk]) -> None:
         _print(table)
 
 
-def print_chunk_details(listed: pb.ListedChunk, chain: Sequence[pb.Chunk]) -> None:
+def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_pb2.Chunk]) -> None:
     """Print one chunk. `chain` holds its ancestors and the chunk itself."""
     chunk = listed.chunk
     table = _table(["field", "value"])
@@ -99,7 +99,7 @@ def print_chunk_details(listed: pb.ListedChunk, chain: Sequence[pb.Chunk]) -> No
     _print(table)
 
 
-def print_removals(items: Sequence[pb.Collected], dry_run: bool) -> None:
+def print_removals(items: Sequence[maintenance_pb2.Collected], dry_run: bool) -> None:
     """Print the number and size of removed items by kind and reason."""
     if not items:
         typer.echo("nothing to remove")
@@ -127,8 +127,8 @@ def print_problem(heading: str, detail: str) -> None:
     typer.echo(textwrap.fill(detail, Console().width, initial_indent="  ", subsequent_indent="  "))
 
 
-def _kind(item: pb.Collected) -> str:
-    if item.reason == pb.COLLECT_REASON_UNFINISHED_UPLOAD:
+def _kind(item: maintenance_pb2.Collected) -> str:
+    if item.reason == maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD:
         return "upload"
     if item.key.startswith("responses/"):
         return "response"
@@ -137,7 +137,7 @@ def _kind(item: pb.Collected) -> str:
     return "replica" if item.volume_id else "chunk"
 
 
-def _token_range(chunk: pb.Chunk) -> str:
+def _token_range(chunk: chunks_pb2.Chunk) -> str:
     return f"{chunk.start}-{chunk.end}{' tail' if chunk.tail else ''}"
 
 

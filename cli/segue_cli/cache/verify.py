@@ -17,7 +17,7 @@ from segue.continuation.errors import IdentityError, ObjectError
 from segue.continuation.hashing import tokens_sha256
 from segue.continuation.keys import parse_key
 from segue.continuation.objects import open_by_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
@@ -96,7 +96,9 @@ async def verify_chunks(
     return result
 
 
-def has_remaining_faults(verification: Verification, repair: pb.RepairResponse | None, dry_run: bool) -> bool:
+def has_remaining_faults(
+    verification: Verification, repair: maintenance_pb2.RepairResponse | None, dry_run: bool
+) -> bool:
     """Return whether any faulty chunk is still published after the repair, if there was one."""
     faulty = {(fault.fingerprint, fault.hash) for fault in verification.faults}
     if repair is not None:
@@ -106,7 +108,7 @@ def has_remaining_faults(verification: Verification, repair: pb.RepairResponse |
     return bool(faulty)
 
 
-def _parent_problem(chunk: pb.Chunk, parent: pb.Chunk | None) -> tuple[str, str] | None:
+def _parent_problem(chunk: chunks_pb2.Chunk, parent: chunks_pb2.Chunk | None) -> tuple[str, str] | None:
     if parent is None:
         return "parent_missing", f"parent {chunk.parent} is not published"
     if parent.tail or parent.end != chunk.start or parent.owner != chunk.owner:
@@ -114,10 +116,12 @@ def _parent_problem(chunk: pb.Chunk, parent: pb.Chunk | None) -> tuple[str, str]
     return None
 
 
-async def _verify_objects(bucket: S3Config, chunks: list[pb.ListedChunk], result: Verification, silent: bool) -> None:
+async def _verify_objects(
+    bucket: S3Config, chunks: list[chunks_pb2.ListedChunk], result: Verification, silent: bool
+) -> None:
     store = AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
 
-    async def check(listed: pb.ListedChunk) -> list[Fault]:
+    async def check(listed: chunks_pb2.ListedChunk) -> list[Fault]:
         faults = []
         for receipt in listed.chunk.receipts:
             body = await store.read(receipt.key)
@@ -139,7 +143,9 @@ async def _verify_objects(bucket: S3Config, chunks: list[pb.ListedChunk], result
         await store.close()
 
 
-def _object_problems(body: bytes | None, listed: pb.ListedChunk, receipt: pb.Receipt) -> Iterator[tuple[str, str]]:
+def _object_problems(
+    body: bytes | None, listed: chunks_pb2.ListedChunk, receipt: chunks_pb2.Receipt
+) -> Iterator[tuple[str, str]]:
     """Yield a reason and a detail for each way in which an object is corrupt or disagrees with its record."""
     chunk = listed.chunk
     if body is None:

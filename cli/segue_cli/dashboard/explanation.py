@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.contracts.v1 import catalog_pb2, common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue.controller.routing.pick import tie_limit_ms
 from segue_cli.decisions.records import decline_name, outcome_name, tier_name
 
@@ -16,7 +16,7 @@ _PLACES = {
 }
 
 
-def explain(record: catalog_pb2.DecisionRecord) -> list[str]:
+def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
     """Explain the plan's first offer, and then every attempt that did not complete."""
     chosen = record.ranked[record.attempts[0].choice]
     sentences = [_reason(record, chosen)]
@@ -28,14 +28,14 @@ def explain(record: catalog_pb2.DecisionRecord) -> list[str]:
         sentences.append("The plan was to compute the whole input.")
     if record.held_ms:
         sentences.append(f"The request waited {record.held_ms:,.0f} ms while other workers prefilled a shared prefix.")
-    if any(attempt.outcome != catalog_pb2.ATTEMPT_OUTCOME_COMPLETED for attempt in record.attempts):
+    if any(attempt.outcome != decisions_pb2.ATTEMPT_OUTCOME_COMPLETED for attempt in record.attempts):
         for attempt in record.attempts:
             outcome = ", ".join(filter(None, (outcome_name(attempt), decline_name(attempt), attempt.detail)))
             sentences.append(f"Attempt {attempt.attempt} on {record.ranked[attempt.choice].worker}: {outcome}.")
     return sentences
 
 
-def _reason(record: catalog_pb2.DecisionRecord, chosen: common_pb2.Candidate) -> str:
+def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) -> str:
     worker = chosen.worker
     if any(pruned.reason == "not-preferred" for pruned in record.pruned):
         return f"{worker} had just computed this input, so it got the first offer."

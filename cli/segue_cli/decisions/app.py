@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue_cli.connection import Json, Target, connect, fail, run
 from segue_cli.decisions import tables
 from segue_cli.decisions.records import parse_reason, parse_time, to_json
@@ -47,12 +47,12 @@ class _Filter:
     reason: str
     model: str
 
-    def to_query(self) -> pb.ListDecisionsRequest:
+    def to_query(self) -> decisions_pb2.ListDecisionsRequest:
         """Build the catalog request, or exit with an error if a filter cannot be parsed."""
         now_ms = round(time.time() * 1_000)
         try:
             outcome, decline = parse_reason(self.reason)
-            return pb.ListDecisionsRequest(
+            return decisions_pb2.ListDecisionsRequest(
                 request_id=self.request_id,
                 from_ms=parse_time(self.since, now_ms),
                 until_ms=parse_time(self.until, now_ms),
@@ -66,7 +66,9 @@ class _Filter:
             fail(str(error))
 
 
-async def _list_records(stub: Any, query: pb.ListDecisionsRequest) -> AsyncIterator[pb.DecisionRecord]:
+async def _list_records(
+    stub: Any, query: decisions_pb2.ListDecisionsRequest
+) -> AsyncIterator[decisions_pb2.DecisionRecord]:
     """Yield all matching records, newest batch first, fetching one page at a time."""
     while True:
         page = await stub.ListDecisions(query)
@@ -93,8 +95,8 @@ def list_decisions(
     query = _Filter(request, since, until, worker, reason, model).to_query()
     query.page_size = min(limit, _PAGE_SIZE)
 
-    async def command(stub: Any) -> list[pb.DecisionRecord]:
-        records: list[pb.DecisionRecord] = []
+    async def command(stub: Any) -> list[decisions_pb2.DecisionRecord]:
+        records: list[decisions_pb2.DecisionRecord] = []
         with bar(as_json) as progress:
             task = progress.add_task("decisions", total=limit, note="")
             async for record in _list_records(stub, query):
@@ -152,7 +154,7 @@ def replay_decisions(
     different: list[ReplayResult] = []
     skipped: Counter[str] = Counter()
 
-    def replay_record(record: pb.DecisionRecord) -> None:
+    def replay_record(record: decisions_pb2.DecisionRecord) -> None:
         nonlocal total
         try:
             result = replay(record)
@@ -184,11 +186,11 @@ def replay_decisions(
         raise typer.Exit(1)
 
 
-def _request_records(target: Target, request: str, plan: int) -> list[pb.DecisionRecord]:
+def _request_records(target: Target, request: str, plan: int) -> list[decisions_pb2.DecisionRecord]:
     """Fetch a request's records, oldest first, or exit with an error if there are none."""
 
-    async def command(stub: Any) -> list[pb.DecisionRecord]:
-        return list((await stub.GetDecision(pb.GetDecisionRequest(request_id=request))).records)
+    async def command(stub: Any) -> list[decisions_pb2.DecisionRecord]:
+        return list((await stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=request))).records)
 
     records = [record for record in run(target, command) if not plan or record.plan_id == plan]
     if not records:

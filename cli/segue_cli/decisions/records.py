@@ -6,8 +6,7 @@ import datetime as dt
 import re
 from typing import Any
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
@@ -17,7 +16,9 @@ def _enum_numbers(enum: Any, prefix: str) -> dict[str, int]:
     return {name.removeprefix(prefix).lower().replace("_", "-"): number for name, number in enum.items()}
 
 
-OUTCOMES = {name: number for name, number in _enum_numbers(pb.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if number}
+OUTCOMES = {
+    name: number for name, number in _enum_numbers(decisions_pb2.AttemptOutcome, "ATTEMPT_OUTCOME_").items() if number
+}
 DECLINES = {
     name: number for name, number in _enum_numbers(common_pb2.DeclineReason, "DECLINE_REASON_").items() if number
 }
@@ -26,12 +27,12 @@ _DECLINE_NAMES = {number: name for name, number in DECLINES.items()}
 _TIER_NAMES = {number: name for name, number in _enum_numbers(common_pb2.Tier, "TIER_").items()}
 
 
-def outcome_name(attempt: pb.DecisionAttempt) -> str:
+def outcome_name(attempt: decisions_pb2.DecisionAttempt) -> str:
     """Return how an attempt ended, such as `completed` or `timed-out`."""
     return _OUTCOME_NAMES.get(attempt.outcome, "unknown")
 
 
-def decline_name(attempt: pb.DecisionAttempt) -> str:
+def decline_name(attempt: decisions_pb2.DecisionAttempt) -> str:
     """Return why the worker declined, such as `queue-full`, or an empty string if it did not."""
     return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
 
@@ -81,7 +82,7 @@ def format_time(unix_ms: int) -> str:
     return dt.datetime.fromtimestamp(unix_ms / 1_000).isoformat(" ", "milliseconds")
 
 
-def to_json(record: pb.DecisionRecord) -> dict[str, Any]:
+def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
     """Return a record as JSON-compatible values, with score terms in full precision."""
     return {
         "request_id": record.request_id,
@@ -106,7 +107,7 @@ def to_json(record: pb.DecisionRecord) -> dict[str, Any]:
     }
 
 
-def _attempt_to_json(attempt: pb.DecisionAttempt) -> dict[str, Any]:
+def _attempt_to_json(attempt: decisions_pb2.DecisionAttempt) -> dict[str, Any]:
     usage, timings = attempt.usage, attempt.timings
     return {
         "attempt": attempt.attempt,
@@ -127,7 +128,7 @@ def _attempt_to_json(attempt: pb.DecisionAttempt) -> dict[str, Any]:
     }
 
 
-def _candidate_to_json(record: pb.DecisionRecord, index: int) -> dict[str, Any]:
+def _candidate_to_json(record: decisions_pb2.DecisionRecord, index: int) -> dict[str, Any]:
     candidate = record.ranked[index]
     row = {field.name: getattr(candidate, field.name) for field in candidate.DESCRIPTOR.fields}
     row["tier"] = tier_name(candidate)

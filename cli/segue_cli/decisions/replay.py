@@ -11,8 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue.controller.protocol import Candidate
 from segue.controller.routing.pick import rank
 from segue.controller.routing.plan import TieBreak
@@ -58,7 +57,7 @@ class ReplayResult:
     differences: tuple[Difference, ...]
 
 
-def replay(record: pb.DecisionRecord) -> ReplayResult:
+def replay(record: decisions_pb2.DecisionRecord) -> ReplayResult:
     """Score and rank a record's candidates again.
 
     Raises:
@@ -89,7 +88,7 @@ def replay(record: pb.DecisionRecord) -> ReplayResult:
     )
 
 
-def _rescore(message: common_pb2.Candidate, terms: pb.ScoreTerms) -> Candidate:
+def _rescore(message: common_pb2.Candidate, terms: decisions_pb2.ScoreTerms) -> Candidate:
     ttft_ms = predict_ttft_ms(
         terms.queue_ms,
         terms.load_ms,
@@ -102,7 +101,7 @@ def _rescore(message: common_pb2.Candidate, terms: pb.ScoreTerms) -> Candidate:
 
 
 def _differences(
-    record: pb.DecisionRecord, rescored: Sequence[Candidate], order: Sequence[int]
+    record: decisions_pb2.DecisionRecord, rescored: Sequence[Candidate], order: Sequence[int]
 ) -> Iterator[Difference]:
     def describe(index: int) -> str:
         then_ms, now_ms = record.terms[index].ttft_ms, rescored[index].ttft_ms

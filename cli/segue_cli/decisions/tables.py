@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from rich.console import Console
 from rich.table import Table
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue_cli.decisions.records import decline_name, format_time, outcome_name, tier_name
 from segue_cli.decisions.replay import ReplayResult
 from segue_cli.output import tier_label
 
 
-def print_list(records: Iterable[pb.DecisionRecord]) -> None:
+def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
     """Print a two-line row per decision, describing its last attempt."""
     table = _table(["request\n  decided", "worker\noutcome"], ["tier\ncached/input", "TTFT ms\npredicted"])
     for record in records:
@@ -30,7 +30,7 @@ def print_list(records: Iterable[pb.DecisionRecord]) -> None:
     _console().print(table)
 
 
-def print_decision(record: pb.DecisionRecord) -> None:
+def print_decision(record: decisions_pb2.DecisionRecord) -> None:
     """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates.
 
     "load" is the time to bring the cached prefix into host memory, not a measure of how busy the worker is.
@@ -54,7 +54,7 @@ def print_replay(replayed: int, different: Sequence[ReplayResult], skipped: Mapp
         console.print(f"{count} skipped: {reason}")
 
 
-def _summary(record: pb.DecisionRecord) -> Table:
+def _summary(record: decisions_pb2.DecisionRecord) -> Table:
     table = _table(["", ""], [])
     table.show_header = False
     resumed = f", resumed after {record.resumed_at} generated tokens" if record.resumed_at else ""
@@ -75,7 +75,7 @@ def _summary(record: pb.DecisionRecord) -> Table:
     return table
 
 
-def _attempts(record: pb.DecisionRecord) -> Table:
+def _attempts(record: decisions_pb2.DecisionRecord) -> Table:
     table = _table(["#", "worker"], ["cached", "generated", "queue", "restore", "prefill", "first", "TTFT"])
     for attempt in record.attempts:
         timings = attempt.timings
@@ -91,7 +91,7 @@ def _attempts(record: pb.DecisionRecord) -> Table:
     return table
 
 
-def _candidates(record: pb.DecisionRecord) -> Table:
+def _candidates(record: decisions_pb2.DecisionRecord) -> Table:
     table = _table(["", "worker"], ["tier", "cached", "queue", "load", "restore", "prefill", "first", "TTFT"])
     attempts = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
     for index, candidate in enumerate(record.ranked):
@@ -121,9 +121,9 @@ def _console() -> Console:
     return Console(markup=False, highlight=False)
 
 
-def _outcome(attempt: pb.DecisionAttempt) -> str:
+def _outcome(attempt: decisions_pb2.DecisionAttempt) -> str:
     return f"{outcome_name(attempt)} ({decline_name(attempt)})" if attempt.decline else outcome_name(attempt)
 
 
-def _measured_ttft(attempt: pb.DecisionAttempt) -> str:
+def _measured_ttft(attempt: decisions_pb2.DecisionAttempt) -> str:
     return f"{attempt.measured_ttft_ms:.1f}" if attempt.HasField("measured_ttft_ms") else "-"

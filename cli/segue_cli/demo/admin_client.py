@@ -15,9 +15,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from segue.continuation.chain import TAIL_TOKENS
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
 from segue.contracts.v1 import (
-    catalog_pb2,
     catalog_pb2_grpc,
+    chunks_pb2,
     common_pb2,
+    registration_pb2,
     router_pb2,
     router_pb2_grpc,
     worker_pb2,
@@ -80,11 +81,11 @@ class AdminClient:
             tokens: Tokens that a worker has processed.
             volume_id: Also wait until this worker disk holds a replica of every chunk.
         """
-        name = catalog_pb2.ResolveNameRequest(name=self._model)
+        name = registration_pb2.ResolveNameRequest(name=self._model)
         fingerprint = (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0].fingerprint
         unit = await self.page_size() if self._cluster.spec.engine == "vllm" else TAIL_TOKENS
         length = len(tokens) - len(tokens) % unit
-        request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=self._salt, tokens=tokens)
+        request = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=self._salt, tokens=tokens)
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
             entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)

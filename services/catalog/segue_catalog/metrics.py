@@ -6,7 +6,7 @@ from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 
 _DURATION_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 
@@ -64,8 +64,8 @@ class CatalogMetrics:
     def observe_store(self, operation: str, seconds: float, answered: bool) -> None:
         self._store_seconds.labels(operation, str(answered).lower()).observe(seconds)
 
-    def count_collected(self, item: pb.Collected) -> None:
-        reason = pb.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()
+    def count_collected(self, item: maintenance_pb2.Collected) -> None:
+        reason = maintenance_pb2.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()
         self._collected.labels(reason).inc()
         if item.key:
             self._collected_bytes.inc(item.bytes)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from blake3 import blake3
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import responses_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, UnknownResponseError
@@ -42,35 +42,35 @@ class ResponseStore:
         self._retention_ms = retention_ms
         self._now_ms = now_ms
 
-    async def put(self, request: pb.PutResponseRequest) -> pb.PutResponseResponse:
+    async def put(self, request: responses_pb2.PutResponseRequest) -> responses_pb2.PutResponseResponse:
         key, body = _object_key(request.owner, request.id), request.body
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         if not self._retention_ms:
-            return pb.PutResponseResponse(stored=False)
-        record = pb.StoredResponse(key=key, stored_ms=self._now_ms(), body=body).SerializeToString()
+            return responses_pb2.PutResponseResponse(stored=False)
+        record = responses_pb2.StoredResponse(key=key, stored_ms=self._now_ms(), body=body).SerializeToString()
         await self._store.put(key, blake3(record).digest() + record)
-        return pb.PutResponseResponse(stored=True)
+        return responses_pb2.PutResponseResponse(stored=True)
 
-    async def get(self, request: pb.GetResponseRequest) -> pb.GetResponseResponse:
+    async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
         """Return a response's body, or raise `UnknownResponseError`."""
         stored = await self._read(_object_key(request.owner, request.id))
         if stored is None:
             raise UnknownResponseError(request.id)
-        return pb.GetResponseResponse(body=stored.body)
+        return responses_pb2.GetResponseResponse(body=stored.body)
 
-    async def delete(self, request: pb.DeleteResponseRequest) -> pb.DeleteResponseResponse:
+    async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         key = _object_key(request.owner, request.id)
         existed = await self._read(key) is not None
         await self._store.remove(key)  # An expired or corrupt object still holds the tenant's text.
-        return pb.DeleteResponseResponse(removed=existed)
+        return responses_pb2.DeleteResponseResponse(removed=existed)
 
-    async def _read(self, key: str) -> pb.StoredResponse | None:
+    async def _read(self, key: str) -> responses_pb2.StoredResponse | None:
         """Return the response under `key`, unless it is missing, corrupt or expired."""
         data = await self._store.read(key)
         if data is None:
             return None
         digest, record = data[:_HASH_BYTES], data[_HASH_BYTES:]
-        stored = pb.StoredResponse.FromString(record) if blake3(record).digest() == digest else None
+        stored = responses_pb2.StoredResponse.FromString(record) if blake3(record).digest() == digest else None
         if stored is None or stored.key != key:
             log.warning("a stored response is corrupt and counts as missing", key=key)
             return None

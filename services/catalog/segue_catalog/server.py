@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from segue.backoff import Backoff
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError, StoreUnavailableError
 from segue.service.errors import StartError
@@ -38,6 +38,8 @@ from segue_catalog.settings import CatalogSettings
 
 log = get_logger(__name__)
 
+# Server reflection needs this descriptor to be loaded, and the generated gRPC module does not import it.
+_SERVICE_NAME = catalog_pb2.DESCRIPTOR.services_by_name["Catalog"].full_name
 _STARTUP_BACKOFF = Backoff(initial_s=0.2, max_s=2.0, jitter=0.95)
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
 _STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
@@ -133,7 +135,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
         await catalog.endpoint_watcher.close()
         await catalog.demand_watcher.close()
 
-    service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
+    service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
     service.spawn(catalog.demand_watcher.run(), "demand watch")
     service.on_drain(end_watch_streams)

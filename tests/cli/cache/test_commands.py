@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.transaction import Delete
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.minio import MinioServer
@@ -127,7 +127,7 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
 ) -> None:
     await catalog.collect()  # This writes the ownership marker, which a repair requires.
     chunks = await catalog.checkpoint(tenant, TOKENS)
-    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chunks[2])))
+    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chunks[2])))
     await catalog.store.remove(chunks[1].receipts[0].key)
     predicted = await segue.json("verify", "--facts-only", "--repair", "--dry-run", exit_code=1)
     assert (predicted["faults"], predicted["repair"]["dry_run"]) == ([], True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
 from segue_cli.cache.inventory import OwnerSummary
 from segue_cli.cache.verify import Fault
@@ -19,13 +19,15 @@ def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def listed() -> pb.ListedChunk:
+def listed() -> chunks_pb2.ListedChunk:
     tenant = Tenant()
     chunk = tenant.chain(TOKENS)[-1]
     chunk.start, chunk.end, chunk.receipts[0].size = 1_048_320, 1_048_560, 1_000 << 20
     replica = tenant.replica_update(chunk.hash, VOLUME_ID).replica
-    pin = pb.PinFact(pinned_by="ann", reason="[/not markup]")
-    return pb.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, replicas=[replica], pin=pin, last_use_day=20_000)
+    pin = chunks_pb2.PinFact(pinned_by="ann", reason="[/not markup]")
+    return chunks_pb2.ListedChunk(
+        fingerprint=tenant.fingerprint, chunk=chunk, replicas=[replica], pin=pin, last_use_day=20_000
+    )
 
 
 def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
@@ -47,12 +49,14 @@ def test_summary_has_one_line_per_owner_with_complete_ids(capsys: pytest.Capture
     ]
 
 
-def test_chunk_listing_has_one_line_per_chunk(listed: pb.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
+def test_chunk_listing_has_one_line_per_chunk(
+    listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]
+) -> None:
     tables.print_chunks([listed])
     assert printed_lines(capsys)[3:] == [f"{listed.chunk.hash[:16]} 1048320-1048560 tail 1000.0 MiB 1 yes 2024-10-04"]
 
 
-def test_chunk_details_are_complete(listed: pb.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
+def test_chunk_details_are_complete(listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
     tables.print_chunk_details(listed, [listed.chunk] * 20)
     lines = printed_lines(capsys)
     assert f"hash {listed.chunk.hash}" in lines and "pinned by ann ([/not markup])" in lines
@@ -61,10 +65,10 @@ def test_chunk_details_are_complete(listed: pb.ListedChunk, capsys: pytest.Captu
 
 def test_removals_are_summed_by_kind_and_reason(capsys: pytest.CaptureFixture[str]) -> None:
     items = [
-        *[pb.Collected(reason=pb.COLLECT_REASON_IDLE, bytes=768)] * 2,
-        pb.Collected(reason=pb.COLLECT_REASON_ORPHANED, key="key", bytes=5),
-        pb.Collected(reason=pb.COLLECT_REASON_UNCLAIMED, volume_id=VOLUME_ID),
-        pb.Collected(reason=pb.COLLECT_REASON_UNFINISHED_UPLOAD, key="key"),
+        *[maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_IDLE, bytes=768)] * 2,
+        maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_ORPHANED, key="key", bytes=5),
+        maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNCLAIMED, volume_id=VOLUME_ID),
+        maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD, key="key"),
     ]
     tables.print_removals(items, dry_run=True)
     assert printed_lines(capsys) == [

@@ -6,15 +6,14 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_cli.dashboard.explanation import explain
 
 
-def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> pb.DecisionRecord:
+def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions_pb2.DecisionRecord:
     ranked = [common_pb2.Candidate(worker=f"w{index}", ttft_ms=ms) for index, ms in enumerate(ttfts_ms)]
-    attempt = pb.DecisionAttempt(attempt=1, choice=choice, outcome=pb.ATTEMPT_OUTCOME_COMPLETED)
-    return pb.DecisionRecord(prompt_tokens=1_200, ranked=ranked, attempts=[attempt], **fields)
+    attempt = decisions_pb2.DecisionAttempt(attempt=1, choice=choice, outcome=decisions_pb2.ATTEMPT_OUTCOME_COMPLETED)
+    return decisions_pb2.DecisionRecord(prompt_tokens=1_200, ranked=ranked, attempts=[attempt], **fields)
 
 
 @pytest.mark.parametrize(
@@ -29,7 +28,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> pb.Decisi
         (decision([90, 50], band_ms=100), "w0 was chosen to spread a burst"),
     ],
 )
-def test_reason(record: pb.DecisionRecord, reason: str) -> None:
+def test_reason(record: decisions_pb2.DecisionRecord, reason: str) -> None:
     assert explain(record)[0].startswith(reason)
 
 
@@ -42,9 +41,9 @@ def test_a_plan_of_only_device_hits_is_recognized() -> None:
 def test_cached_prefix_and_a_decline_are_described() -> None:
     record = decision([50, 900])
     record.ranked[0].MergeFrom(common_pb2.Candidate(tier=common_pb2.TIER_SSD, cached_tokens=1_024))
-    record.attempts[0].outcome = pb.ATTEMPT_OUTCOME_DECLINED
+    record.attempts[0].outcome = decisions_pb2.ATTEMPT_OUTCOME_DECLINED
     record.attempts[0].decline = common_pb2.DECLINE_REASON_QUEUE_FULL
-    record.attempts.add(attempt=2, choice=1, outcome=pb.ATTEMPT_OUTCOME_COMPLETED)
+    record.attempts.add(attempt=2, choice=1, outcome=decisions_pb2.ATTEMPT_OUTCOME_COMPLETED)
     assert explain(record)[1:] == [
         "The router found 1,024 of the 1,200 input tokens on its SSD.",
         "Attempt 1 on w0: declined, queue-full.",

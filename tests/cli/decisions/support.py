@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Timings, Usage
 from segue.controller.router.effects import AttemptRecord, Decision, Outcome
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
@@ -14,7 +14,7 @@ from tests.libs.controller.routing.support import random_case
 
 def make_record(
     request_id: str, ranked: Sequence[Candidate], avoid: tuple[str, ...] = (), tiebreak: TieBreak = DEFAULT_TIEBREAK
-) -> pb.DecisionRecord:
+) -> decisions_pb2.DecisionRecord:
     """Record a decision in which the first candidate declined and the second completed."""
     attempts = (
         AttemptRecord(1, 0, Outcome.DECLINED, DeclineReason.QUEUE_FULL, "", 10.0, None, Usage(), Timings()),
@@ -26,7 +26,7 @@ def make_record(
     )
 
 
-def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> pb.DecisionRecord:
+def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> decisions_pb2.DecisionRecord:
     case = random_case(seed, workers)
     plan = case.plan(avoid=avoid)
     return make_record(case.request.request_id, [option.candidate for option in plan.ranked], avoid, plan.tiebreak)

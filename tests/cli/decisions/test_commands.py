@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue_cli.decisions.app import app
 from tests.cli.decisions.support import random_record
 from tests.services.catalog.support.server import RunningCatalog
@@ -46,18 +46,22 @@ def cli(catalog: RunningCatalog) -> Cli:
 
 
 @pytest.fixture
-async def records(catalog: RunningCatalog) -> list[pb.DecisionRecord]:
+async def records(catalog: RunningCatalog) -> list[decisions_pb2.DecisionRecord]:
     """Store r0 to r11 in two batches. r0 is the newest and each further one is a minute older. r1 timed out."""
     stored = [random_record(seed) for seed in range(12)]
     for age, record in enumerate(stored):
         record.decided_ms = NOW_MS - 60_000 * age
-    stored[1].attempts[0].CopyFrom(pb.DecisionAttempt(attempt=1, outcome=pb.ATTEMPT_OUTCOME_TIMED_OUT))
+    stored[1].attempts[0].CopyFrom(
+        decisions_pb2.DecisionAttempt(attempt=1, outcome=decisions_pb2.ATTEMPT_OUTCOME_TIMED_OUT)
+    )
     for batch in (stored[6:], stored[:6]):
-        await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=batch[::-1]))
+        await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=batch[::-1]))
     return stored
 
 
-async def test_list_filters_by_request_time_worker_and_reason(cli: Cli, records: list[pb.DecisionRecord]) -> None:
+async def test_list_filters_by_request_time_worker_and_reason(
+    cli: Cli, records: list[decisions_pb2.DecisionRecord]
+) -> None:
     ids, worker = [record.request_id for record in records], records[0].worker
     assert await cli.listed() == ids
     assert len(await cli.listed("--limit 5")) == 5
@@ -71,7 +75,7 @@ async def test_list_filters_by_request_time_worker_and_reason(cli: Cli, records:
     assert (await cli.text("list")).count("declined (queue-full), completed") == 11
 
 
-async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list[pb.DecisionRecord]) -> None:
+async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list[decisions_pb2.DecisionRecord]) -> None:
     (document,) = await cli.json("show r0")
     for row, terms in zip(document["ranked"], records[0].terms, strict=True):
         assert all(row[field.name] == getattr(terms, field.name) for field in terms.DESCRIPTOR.fields)
@@ -93,7 +97,7 @@ async def test_replay_reports_differences_and_skipped_records(cli: Cli, catalog:
     reordered.ranked.reverse()
     reordered.terms.reverse()
     incomplete.ClearField("terms")
-    await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[reordered, incomplete]))
+    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[reordered, incomplete]))
     assert "would choose" in await cli.text("replay r20", exit_code=1)
     assert "full precision" in await cli.text("replay r21", exit_code=1)
     document = await cli.json("replay --all", exit_code=1)

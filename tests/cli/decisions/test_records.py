@@ -6,15 +6,14 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_cli.decisions import tables
 from segue_cli.decisions.records import parse_reason, parse_time, to_json
 from tests.cli.decisions.support import random_record
 
 
 def test_a_reason_is_an_outcome_or_a_decline_reason() -> None:
-    assert parse_reason("worker-lost") == (pb.ATTEMPT_OUTCOME_WORKER_LOST, 0)
+    assert parse_reason("worker-lost") == (decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, 0)
     assert parse_reason("QUEUE_FULL") == (0, common_pb2.DECLINE_REASON_QUEUE_FULL)
     assert parse_reason("") == (0, 0)
 

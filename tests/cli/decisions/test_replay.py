@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToJson, Parse
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import Candidate, Tier
 from segue.controller.routing.pick import rank
 from segue.controller.routing.plan import TieBreak
@@ -25,7 +25,7 @@ def scored(*ttfts_ms: float) -> list[Candidate]:
 @pytest.mark.parametrize("avoid", [(), tuple(f"w{index}" for index in range(15))])
 def test_a_stored_decision_replays_identically(avoid: tuple[str, ...], soak: bool) -> None:
     for seed in range(2_000 if soak else 50):
-        stored = Parse(MessageToJson(random_record(seed, avoid=avoid)), pb.DecisionRecord())
+        stored = Parse(MessageToJson(random_record(seed, avoid=avoid)), decisions_pb2.DecisionRecord())
         assert replay(stored).differences == (), seed
 
 

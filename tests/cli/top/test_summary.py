@@ -7,8 +7,7 @@ from typing import Any
 
 from rich.console import Console
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2, router_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2, router_pb2
 from segue_cli.overview import NO_CATALOG, Fleet, Overview, summarize_traffic, summarize_worker
 from segue_cli.top.summary import render
 
@@ -20,15 +19,21 @@ def screen(overview: Overview) -> list[str]:
     return [" ".join(line.split()) for line in console.file.getvalue().splitlines()]
 
 
-def record(request_id: str, ttft_ms: float | None, usage: dict[str, Any], **fields: Any) -> pb.DecisionRecord:
+def record(
+    request_id: str, ttft_ms: float | None, usage: dict[str, Any], **fields: Any
+) -> decisions_pb2.DecisionRecord:
     """A decision whose first offer was declined, and whose second one was predicted to take 100 ms."""
-    outcome = pb.ATTEMPT_OUTCOME_COMPLETED if ttft_ms else pb.ATTEMPT_OUTCOME_CANCELLED
+    outcome = decisions_pb2.ATTEMPT_OUTCOME_COMPLETED if ttft_ms else decisions_pb2.ATTEMPT_OUTCOME_CANCELLED
     attempts = [
-        pb.DecisionAttempt(outcome=pb.ATTEMPT_OUTCOME_DECLINED, predicted_ttft_ms=1),
-        pb.DecisionAttempt(choice=1, outcome=outcome, predicted_ttft_ms=100, measured_ttft_ms=ttft_ms, usage=usage),
+        decisions_pb2.DecisionAttempt(outcome=decisions_pb2.ATTEMPT_OUTCOME_DECLINED, predicted_ttft_ms=1),
+        decisions_pb2.DecisionAttempt(
+            choice=1, outcome=outcome, predicted_ttft_ms=100, measured_ttft_ms=ttft_ms, usage=usage
+        ),
     ]
     ranked = [{"worker": "w0"}, {"worker": "w1"}]
-    return pb.DecisionRecord(request_id=request_id, decided_ms=10**12, ranked=ranked, attempts=attempts, **fields)
+    return decisions_pb2.DecisionRecord(
+        request_id=request_id, decided_ms=10**12, ranked=ranked, attempts=attempts, **fields
+    )
 
 
 def test_workers_show_their_state_queue_and_kv_usage() -> None:

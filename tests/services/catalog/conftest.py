@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
@@ -41,7 +41,7 @@ async def tenant(catalog: RunningCatalog) -> Tenant:
 
 
 @pytest.fixture
-async def chain(catalog: RunningCatalog, tenant: Tenant) -> list[pb.Chunk]:
+async def chain(catalog: RunningCatalog, tenant: Tenant) -> list[chunks_pb2.Chunk]:
     """Three chunks and a tail that are recorded in etcd but have no objects."""
     chunks = tenant.chain(TOKENS)
     await catalog.write_records(tenant, chunks)

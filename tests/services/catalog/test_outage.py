@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, decisions_pb2, maintenance_pb2, registration_pb2
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import disposable_etcd
@@ -52,32 +52,32 @@ def valid_requests() -> list[Message]:
     chunks = tenant.chain(TOKENS)
     return [
         registration("w"),
-        pb.KeepAliveRequest(worker="w", epoch=1, lease_id=1),
-        pb.DeregisterRequest(worker="w", epoch=1),
-        pb.ResolveNameRequest(name="gemma"),
-        pb.SetNameRequest(name="gemma"),
-        pb.ListModelsRequest(),
+        registration_pb2.KeepAliveRequest(worker="w", epoch=1, lease_id=1),
+        registration_pb2.DeregisterRequest(worker="w", epoch=1),
+        registration_pb2.ResolveNameRequest(name="gemma"),
+        registration_pb2.SetNameRequest(name="gemma"),
+        registration_pb2.ListModelsRequest(),
         tenant.lookup(TOKENS),
-        pb.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks),
-        pb.SetReplicaRequest(updates=[tenant.replica_update(hex_id(), VOLUME)]),
-        pb.SetDemandsRequest(demands=[tenant.demand(hex_id(), VOLUME)]),
-        pb.RemoveDemandsRequest(),
-        pb.ListDemandsRequest(),
-        pb.ConfirmRemovalsRequest(volume_id=VOLUME),
-        pb.PinRequest(chunks=tenant.ids(*chunks)),
-        pb.UnpinRequest(chunks=tenant.ids(*chunks)),
-        pb.ListPinsRequest(),
-        pb.RecordUseRequest(chunks=tenant.ids(*chunks)),
-        pb.ListChunksRequest(),
-        pb.SetRetentionRequest(retention=pb.Retention(owner=tenant.owner, idle_days=1)),
-        pb.ListRetentionsRequest(),
-        pb.CollectGarbageRequest(dry_run=True),
-        pb.PurgeRequest(owner=tenant.owner),
-        pb.RepairRequest(dry_run=True),
-        pb.RebuildRequest(fingerprint=tenant.fingerprint),
-        pb.AppendDecisionsRequest(records=[pb.DecisionRecord(request_id="r", decided_ms=1)]),
-        pb.ListDecisionsRequest(),
-        pb.GetDecisionRequest(request_id="r"),
+        chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks),
+        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(hex_id(), VOLUME)]),
+        chunks_pb2.SetDemandsRequest(demands=[tenant.demand(hex_id(), VOLUME)]),
+        chunks_pb2.RemoveDemandsRequest(),
+        chunks_pb2.ListDemandsRequest(),
+        chunks_pb2.ConfirmRemovalsRequest(volume_id=VOLUME),
+        chunks_pb2.PinRequest(chunks=tenant.ids(*chunks)),
+        chunks_pb2.UnpinRequest(chunks=tenant.ids(*chunks)),
+        chunks_pb2.ListPinsRequest(),
+        chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)),
+        chunks_pb2.ListChunksRequest(),
+        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1)),
+        maintenance_pb2.ListRetentionsRequest(),
+        maintenance_pb2.CollectGarbageRequest(dry_run=True),
+        maintenance_pb2.PurgeRequest(owner=tenant.owner),
+        maintenance_pb2.RepairRequest(dry_run=True),
+        maintenance_pb2.RebuildRequest(fingerprint=tenant.fingerprint),
+        decisions_pb2.AppendDecisionsRequest(records=[decisions_pb2.DecisionRecord(request_id="r", decided_ms=1)]),
+        decisions_pb2.ListDecisionsRequest(),
+        decisions_pb2.GetDecisionRequest(request_id="r"),
     ]
 
 
@@ -99,13 +99,13 @@ async def test_every_call_fails_with_a_retry_hint_until_etcd_returns(
     proxied.etcd.timeout_s = TIMEOUT_S
     etcd_proxy.heal()
     etcd_proxy.reset()
-    await retry_unavailable(proxied.stub.ListModels, pb.ListModelsRequest())
+    await retry_unavailable(proxied.stub.ListModels, registration_pb2.ListModelsRequest())
 
 
 async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
     catalog: RunningCatalog, proxied: RunningCatalog, etcd_proxy: FaultProxy
 ) -> None:
-    stream = proxied.stub.WatchEndpoints(pb.WatchEndpointsRequest())
+    stream = proxied.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest())
     assert not (await stream.read()).endpoints
     await catalog.stub.Register(registration("w-1"))
     assert len((await stream.read()).endpoints) == 1
@@ -120,12 +120,18 @@ async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
 
 
 async def test_demands_set_during_an_outage_arrive_afterwards(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk], proxied: RunningCatalog, etcd_proxy: FaultProxy
+    catalog: RunningCatalog,
+    tenant: Tenant,
+    chain: list[chunks_pb2.Chunk],
+    proxied: RunningCatalog,
+    etcd_proxy: FaultProxy,
 ) -> None:
-    stream = proxied.stub.WatchDemands(pb.WatchDemandsRequest(volume_id=VOLUME))
+    stream = proxied.stub.WatchDemands(chunks_pb2.WatchDemandsRequest(volume_id=VOLUME))
     assert not (await stream.read()).demands
     refuse_connections(etcd_proxy)
-    await catalog.stub.SetDemands(pb.SetDemandsRequest(demands=[tenant.demand(chain[0].hash, VOLUME, priority=3)]))
+    await catalog.stub.SetDemands(
+        chunks_pb2.SetDemandsRequest(demands=[tenant.demand(chain[0].hash, VOLUME, priority=3)])
+    )
     etcd_proxy.heal()
     assert [(demand.hash, demand.priority) for demand in (await stream.read()).demands] == [(chain[0].hash, 3)]
 
@@ -133,8 +139,8 @@ async def test_demands_set_during_an_outage_arrive_afterwards(
 async def test_watches_fail_if_etcd_was_never_reached(catalog: RunningCatalog) -> None:
     async with catalog.second_instance(etcd_endpoint="127.0.0.1:1", etcd_timeout_s=0.1) as isolated:
         for stream in (
-            isolated.stub.WatchEndpoints(pb.WatchEndpointsRequest()),
-            isolated.stub.WatchDemands(pb.WatchDemandsRequest(volume_id=VOLUME)),
+            isolated.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()),
+            isolated.stub.WatchDemands(chunks_pb2.WatchDemandsRequest(volume_id=VOLUME)),
         ):
             assert "127.0.0.1:1" in (await expect_error(stream.read(), "UNAVAILABLE")).message
 
@@ -165,7 +171,7 @@ async def test_wrong_s3_secret_is_not_reported_as_a_missing_object(catalog: Runn
         assert "denies access" in (await expect_error(instance.publish(tenant, chunks), "INTERNAL")).message
 
 
-async def register(catalog: RunningCatalog, worker: str = "w", epoch: int = 0) -> pb.RegisterResponse:
+async def register(catalog: RunningCatalog, worker: str = "w", epoch: int = 0) -> registration_pb2.RegisterResponse:
     return await retry_unavailable(catalog.stub.Register, registration(worker, epoch=epoch))
 
 
@@ -180,13 +186,15 @@ async def test_epochs_increase_across_lost_leases_etcd_kills_and_a_restore(
         catalog.second_instance(etcd_endpoint=server.endpoint) as wrong_clock,
     ):
         wrong_clock.clock.fixed_ms = 1
-        streams = [instance.stub.WatchEndpoints(pb.WatchEndpointsRequest()) for instance in (normal, wrong_clock)]
+        streams = [
+            instance.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()) for instance in (normal, wrong_clock)
+        ]
         bystander = await register(normal, "bystander")
         for restart in range(50):
             response = await register(wrong_clock if restart % 3 == 1 else normal)
             epochs.append(response.epoch)
             if restart % 5 == 2:
-                await retry_unavailable(normal.stub.ListModels, pb.ListModelsRequest())
+                await retry_unavailable(normal.stub.ListModels, registration_pb2.ListModelsRequest())
                 await normal.etcd.revoke_lease(response.lease_id)
                 assert (await register(wrong_clock, epoch=response.epoch)).epoch == response.epoch
             if restart in (12, 30):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2, responses_pb2
 from segue_catalog.responses import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
@@ -15,15 +15,17 @@ KEY, OTHER_KEY = f"responses/{OWNER}/{ID}", f"responses/{OTHER_OWNER}/{ID}"
 
 
 async def put(catalog: RunningCatalog, owner: str = OWNER, response_id: str = ID, body: bytes = b"text") -> bool:
-    return (await catalog.stub.PutResponse(pb.PutResponseRequest(owner=owner, id=response_id, body=body))).stored
+    return (
+        await catalog.stub.PutResponse(responses_pb2.PutResponseRequest(owner=owner, id=response_id, body=body))
+    ).stored
 
 
 async def get(catalog: RunningCatalog, owner: str = OWNER) -> bytes:
-    return (await catalog.stub.GetResponse(pb.GetResponseRequest(owner=owner, id=ID))).body
+    return (await catalog.stub.GetResponse(responses_pb2.GetResponseRequest(owner=owner, id=ID))).body
 
 
 async def delete(catalog: RunningCatalog, owner: str = OWNER) -> bool:
-    return (await catalog.stub.DeleteResponse(pb.DeleteResponseRequest(owner=owner, id=ID))).removed
+    return (await catalog.stub.DeleteResponse(responses_pb2.DeleteResponseRequest(owner=owner, id=ID))).removed
 
 
 async def test_only_the_owner_can_read_and_delete(catalog: RunningCatalog) -> None:
@@ -52,7 +54,7 @@ async def test_an_expired_response_is_hidden_at_once_and_then_collected(catalog:
     await expect_error(get(catalog), "NOT_FOUND")
     assert (await catalog.collect(dry_run=True)).totals.responses_removed == 1 and KEY in await catalog.objects()
     (item,) = (await catalog.collect()).collected
-    assert (item.reason, item.key, item.owner) == (pb.COLLECT_REASON_OLD_RESPONSE, KEY, OWNER)
+    assert (item.reason, item.key, item.owner) == (maintenance_pb2.COLLECT_REASON_OLD_RESPONSE, KEY, OWNER)
     assert await catalog.objects() == {"responses/notes.txt"}
 
 
@@ -65,7 +67,7 @@ async def test_purge_removes_the_responses_of_one_owner(catalog: RunningCatalog)
     await put(catalog)
     await put(catalog, OTHER_OWNER)
     for dry_run, remaining in ((True, {KEY, OTHER_KEY}), (False, {OTHER_KEY})):
-        result = await job_result(catalog.stub.Purge(pb.PurgeRequest(owner=OWNER, dry_run=dry_run)))
+        result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER, dry_run=dry_run)))
         assert result.totals.responses_removed == 1 and await catalog.objects() == remaining
 
 
@@ -74,8 +76,8 @@ async def test_chunk_maintenance_ignores_responses(catalog: RunningCatalog, tena
     await put(catalog, tenant.owner)
     catalog.clock.advance(DAY_MS)  # The grace period of unreferenced objects has ended.
     collected = await catalog.collect()
-    rebuilt = await job_result(catalog.stub.Rebuild(pb.RebuildRequest()))
-    repaired = await job_result(catalog.stub.Repair(pb.RepairRequest()))
+    rebuilt = await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
+    repaired = await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
     assert not (collected.collected or collected.totals.foreign_objects or rebuilt.unusable or repaired.collected)
     assert await get(catalog, tenant.owner) == b"text"
 

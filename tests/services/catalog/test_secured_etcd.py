@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
 from segue_catalog.etcd.client import Login, Tls
 from segue_catalog.etcd.errors import EtcdDeniedError, EtcdError
 from segue_catalog.etcd.transaction import Put
@@ -85,7 +85,7 @@ async def test_client_without_a_certificate_cannot_read(secured: SecuredEtcd) ->
 
 async def test_missing_permission_is_an_internal_error(secured: SecuredEtcd, s3_server: MinioServer) -> None:
     async with running_catalog(restricted_settings(secured, s3_server, "forbidden/")) as catalog:
-        error = await expect_error(catalog.stub.ListModels(pb.ListModelsRequest()), "INTERNAL")
+        error = await expect_error(catalog.stub.ListModels(registration_pb2.ListModelsRequest()), "INTERNAL")
     assert "role" in error.message
 
 
@@ -108,12 +108,14 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
 
         old = await first.stub.Register(registration("w"))
         new = await second.stub.Register(registration("w"))
-        alive = await first.stub.KeepAlive(pb.KeepAliveRequest(worker="w", epoch=old.epoch, lease_id=old.lease_id))
+        alive = await first.stub.KeepAlive(
+            registration_pb2.KeepAliveRequest(worker="w", epoch=old.epoch, lease_id=old.lease_id)
+        )
         assert alive.latest_epoch == new.epoch > old.epoch
         error = await expect_error(first.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
         assert error.reason == "DUPLICATE_WORKER"
 
-        await first.stub.SetDemands(pb.SetDemandsRequest(demands=[tenant.demand(chunks[0].hash, VOLUME)]))
+        await first.stub.SetDemands(chunks_pb2.SetDemandsRequest(demands=[tenant.demand(chunks[0].hash, VOLUME)]))
         demand_map = await second.wait_for_demands(lambda latest: latest.demands)
         assert demand_map.demands[0].chunk.hash == chunks[0].hash
 
@@ -121,6 +123,6 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
         failures = [outcome.code().name for outcome in outcomes if isinstance(outcome, Exception)]
         assert len(failures) < len(outcomes) and set(failures) <= {"ABORTED"}
 
-        purged = await job_result(second.stub.Purge(pb.PurgeRequest(owner=tenant.owner)))
+        purged = await job_result(second.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner)))
         assert purged.totals.chunks_removed == len(chunks)
         assert not found_hashes(await first.stub.Lookup(tenant.lookup(TOKENS)))

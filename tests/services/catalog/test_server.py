@@ -13,8 +13,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
 from segue_catalog.etcd.errors import EtcdUnavailableError
@@ -42,16 +41,17 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
     async with Supervisor() as supervisor:
         child = await supervisor.start(spec)
         with grpc.insecure_channel(address.target) as blocking:
-            assert "segue.v1.Catalog" in await asyncio.to_thread(
-                ProtoReflectionDescriptorDatabase(blocking).get_services
-            )
+            reflected = ProtoReflectionDescriptorDatabase(blocking)
+            assert "segue.v1.Catalog" in await asyncio.to_thread(reflected.get_services)
+            described = await asyncio.to_thread(reflected.FindFileContainingSymbol, "segue.v1.Catalog")
+            assert described.name == "segue/v1/catalog.proto"
         async with grpc.aio.insecure_channel(address.target) as channel:
             health = await health_pb2_grpc.HealthStub(channel).Check(
                 health_pb2.HealthCheckRequest(service="segue.v1.Catalog")
             )
             assert health.status == health_pb2.HealthCheckResponse.SERVING
             stub = catalog_pb2_grpc.CatalogStub(channel)
-            stream = stub.WatchEndpoints(pb.WatchEndpointsRequest())
+            stream = stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest())
             await stream.read()
             assert (await stub.Register(registration("w"))).epoch > 0
             assert len((await stream.read()).endpoints) == 1

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
 from segue.controller.router.effects import AttemptRecord, Decision, Outcome
 from segue.service.channel import open_channel
@@ -70,7 +70,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
             record.ranked
         )
         outcomes = [(a.outcome, a.decline) for a in record.attempts]
-        assert outcomes[-1] == (pb.ATTEMPT_OUTCOME_COMPLETED, 0) and record.worker == "w1"
+        assert outcomes[-1] == (decisions_pb2.ATTEMPT_OUTCOME_COMPLETED, 0) and record.worker == "w1"
         last = record.attempts[-1]
         assert last.measured_ttft_ms > 0 and last.predicted_ttft_ms == pytest.approx(record.terms[last.choice].ttft_ms)
         assert (last.usage.generated_tokens, last.timings.ttft_ms) == (4, 3.0)
@@ -96,7 +96,7 @@ async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
         await stream.completed(4)
         await eventually(lambda: len(harness.catalog.decisions) == 2, "both plans")
         lost, resumed = harness.catalog.decisions
-        assert (lost.attempts[-1].outcome, list(lost.avoid)) == (pb.ATTEMPT_OUTCOME_WORKER_LOST, [])
+        assert (lost.attempts[-1].outcome, list(lost.avoid)) == (decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST, [])
         assert list(resumed.avoid) == [first.worker.name] and resumed.resumed_at == 2
 
 

@@ -15,7 +15,7 @@ import uuid
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue_cli.embedded.ports import free_ports
 from tests.services.worker.harness import (
     TIMEOUT_S,
@@ -113,22 +113,22 @@ def worker_process(catalog: Process, **settings: str) -> Process:
     return _on_free_ports("worker", defaults | settings)
 
 
-async def list_endpoints(catalog: Process) -> dict[str, catalog_pb2.Endpoint]:
+async def list_endpoints(catalog: Process) -> dict[str, registration_pb2.Endpoint]:
     """Return the catalog's endpoint map, by worker id."""
     async with grpc.aio.insecure_channel(catalog.target) as channel:
         stub = catalog_pb2_grpc.CatalogStub(channel)
-        snapshot = await stub.WatchEndpoints(catalog_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S).read()
+        snapshot = await stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S).read()
     return {endpoint.worker: endpoint for endpoint in snapshot.endpoints}
 
 
-async def wait_for_endpoint(catalog: Process, worker_id: str, min_epoch: int = 0) -> catalog_pb2.Endpoint:
+async def wait_for_endpoint(catalog: Process, worker_id: str, min_epoch: int = 0) -> registration_pb2.Endpoint:
     """Return a worker's endpoint once the catalog's endpoint map lists it with an epoch of at least `min_epoch`.
 
     The map follows a watch on etcd, so it can lag behind a completed registration.
     """
     async with grpc.aio.insecure_channel(catalog.target) as channel:
         stub = catalog_pb2_grpc.CatalogStub(channel)
-        maps = stub.WatchEndpoints(catalog_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S)
+        maps = stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S)
         try:
             while True:
                 for endpoint in (await maps.read()).endpoints:

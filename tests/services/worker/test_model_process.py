@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, common_pb2, worker_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, common_pb2, worker_pb2_grpc
 from tests.services.worker.harness import (
     SALT,
     TIMEOUT_S,
@@ -27,7 +27,7 @@ PROMPT = [3 + (position * 7919) % 200 for position in range(700)]
 
 
 async def generate(
-    worker: Process, tokens: list[int], chain: Sequence[catalog_pb2.ChunkEntry] = ()
+    worker: Process, tokens: list[int], chain: Sequence[chunks_pb2.ChunkEntry] = ()
 ) -> tuple[list[int], common_pb2.Usage]:
     request = generate_request(tokens, max_new_tokens=20)
     request.chain.extend(chain)
@@ -36,8 +36,8 @@ async def generate(
     return [token for response in responses for token in response.delta.tokens], responses[-1].result.usage
 
 
-async def wait_until_stored(catalog: Process, fingerprint: str, tokens: list[int]) -> list[catalog_pb2.ChunkEntry]:
-    lookup = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=SALT, tokens=tokens)
+async def wait_until_stored(catalog: Process, fingerprint: str, tokens: list[int]) -> list[chunks_pb2.ChunkEntry]:
+    lookup = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=SALT, tokens=tokens)
     async with grpc.aio.insecure_channel(catalog.target) as channel, asyncio.timeout(TIMEOUT_S):
         while True:
             response = await catalog_pb2_grpc.CatalogStub(channel).Lookup(lookup)

@@ -3,7 +3,11 @@
 import grpc
 import warnings
 
-from segue.contracts.v1 import catalog_pb2 as segue_dot_v1_dot_catalog__pb2
+from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
+from segue.contracts.v1 import decisions_pb2 as segue_dot_v1_dot_decisions__pb2
+from segue.contracts.v1 import maintenance_pb2 as segue_dot_v1_dot_maintenance__pb2
+from segue.contracts.v1 import registration_pb2 as segue_dot_v1_dot_registration__pb2
+from segue.contracts.v1 import responses_pb2 as segue_dot_v1_dot_responses__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -30,6 +34,7 @@ class CatalogStub:
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    Workers and models (registration.proto)
     """
 
     def __init__(self, channel):
@@ -40,163 +45,163 @@ class CatalogStub:
         """
         self.Register = channel.unary_unary(
                 '/segue.v1.Catalog/Register',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.RegisterRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.RegisterResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.RegisterRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.RegisterResponse.FromString,
                 _registered_method=True)
         self.KeepAlive = channel.unary_unary(
                 '/segue.v1.Catalog/KeepAlive',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.KeepAliveRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.KeepAliveResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.KeepAliveRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.KeepAliveResponse.FromString,
                 _registered_method=True)
         self.Deregister = channel.unary_unary(
                 '/segue.v1.Catalog/Deregister',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.DeregisterRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.DeregisterResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.DeregisterRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.DeregisterResponse.FromString,
                 _registered_method=True)
         self.WatchEndpoints = channel.unary_stream(
                 '/segue.v1.Catalog/WatchEndpoints',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.WatchEndpointsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.EndpointMap.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.WatchEndpointsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.EndpointMap.FromString,
                 _registered_method=True)
         self.ResolveName = channel.unary_unary(
                 '/segue.v1.Catalog/ResolveName',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ResolveNameRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ResolveNameResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.ResolveNameRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.ResolveNameResponse.FromString,
                 _registered_method=True)
         self.SetName = channel.unary_unary(
                 '/segue.v1.Catalog/SetName',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.SetNameRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.SetNameResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.SetNameRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.SetNameResponse.FromString,
                 _registered_method=True)
         self.ListModels = channel.unary_unary(
                 '/segue.v1.Catalog/ListModels',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListModelsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListModelsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_registration__pb2.ListModelsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.ListModelsResponse.FromString,
                 _registered_method=True)
         self.Lookup = channel.unary_unary(
                 '/segue.v1.Catalog/Lookup',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.LookupRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.LookupResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.LookupRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.LookupResponse.FromString,
                 _registered_method=True)
         self.Publish = channel.unary_unary(
                 '/segue.v1.Catalog/Publish',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.PublishRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.PublishResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.FromString,
                 _registered_method=True)
         self.SetReplica = channel.unary_unary(
                 '/segue.v1.Catalog/SetReplica',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.SetReplicaRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.SetReplicaResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
                 _registered_method=True)
         self.SetDemands = channel.unary_unary(
                 '/segue.v1.Catalog/SetDemands',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.SetDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.SetDemandsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.FromString,
                 _registered_method=True)
         self.RemoveDemands = channel.unary_unary(
                 '/segue.v1.Catalog/RemoveDemands',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.RemoveDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.RemoveDemandsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.FromString,
                 _registered_method=True)
         self.ListDemands = channel.unary_unary(
                 '/segue.v1.Catalog/ListDemands',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListDemandsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.FromString,
                 _registered_method=True)
         self.WatchDemands = channel.unary_stream(
                 '/segue.v1.Catalog/WatchDemands',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.WatchDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.DemandMap.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.DemandMap.FromString,
                 _registered_method=True)
         self.ConfirmRemovals = channel.unary_unary(
                 '/segue.v1.Catalog/ConfirmRemovals',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.FromString,
                 _registered_method=True)
         self.Pin = channel.unary_unary(
                 '/segue.v1.Catalog/Pin',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.PinRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.PinResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.PinResponse.FromString,
                 _registered_method=True)
         self.Unpin = channel.unary_unary(
                 '/segue.v1.Catalog/Unpin',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.UnpinRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.UnpinResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
                 _registered_method=True)
         self.ListPins = channel.unary_unary(
                 '/segue.v1.Catalog/ListPins',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListPinsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListPinsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.ListPinsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.ListPinsResponse.FromString,
                 _registered_method=True)
         self.RecordUse = channel.unary_unary(
                 '/segue.v1.Catalog/RecordUse',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.RecordUseRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.RecordUseResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.RecordUseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.RecordUseResponse.FromString,
                 _registered_method=True)
         self.ListChunks = channel.unary_unary(
                 '/segue.v1.Catalog/ListChunks',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListChunksRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListChunksResponse.FromString,
+                request_serializer=segue_dot_v1_dot_chunks__pb2.ListChunksRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.ListChunksResponse.FromString,
                 _registered_method=True)
         self.SetRetention = channel.unary_unary(
                 '/segue.v1.Catalog/SetRetention',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.SetRetentionRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.SetRetentionResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.FromString,
                 _registered_method=True)
         self.ListRetentions = channel.unary_unary(
                 '/segue.v1.Catalog/ListRetentions',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListRetentionsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListRetentionsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.FromString,
                 _registered_method=True)
         self.CollectGarbage = channel.unary_stream(
                 '/segue.v1.Catalog/CollectGarbage',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.CollectGarbageRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.CollectGarbageResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.CollectGarbageRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.CollectGarbageResponse.FromString,
                 _registered_method=True)
         self.Purge = channel.unary_stream(
                 '/segue.v1.Catalog/Purge',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.PurgeRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.PurgeResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.PurgeRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.PurgeResponse.FromString,
                 _registered_method=True)
         self.Rebuild = channel.unary_stream(
                 '/segue.v1.Catalog/Rebuild',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.RebuildRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.RebuildResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.RebuildRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.RebuildResponse.FromString,
                 _registered_method=True)
         self.Repair = channel.unary_stream(
                 '/segue.v1.Catalog/Repair',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.RepairRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.RepairResponse.FromString,
+                request_serializer=segue_dot_v1_dot_maintenance__pb2.RepairRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_maintenance__pb2.RepairResponse.FromString,
                 _registered_method=True)
         self.AppendDecisions = channel.unary_unary(
                 '/segue.v1.Catalog/AppendDecisions',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.AppendDecisionsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.AppendDecisionsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_decisions__pb2.AppendDecisionsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_decisions__pb2.AppendDecisionsResponse.FromString,
                 _registered_method=True)
         self.ListDecisions = channel.unary_unary(
                 '/segue.v1.Catalog/ListDecisions',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.ListDecisionsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.ListDecisionsResponse.FromString,
+                request_serializer=segue_dot_v1_dot_decisions__pb2.ListDecisionsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_decisions__pb2.ListDecisionsResponse.FromString,
                 _registered_method=True)
         self.GetDecision = channel.unary_unary(
                 '/segue.v1.Catalog/GetDecision',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.FromString,
+                request_serializer=segue_dot_v1_dot_decisions__pb2.GetDecisionRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_decisions__pb2.GetDecisionResponse.FromString,
                 _registered_method=True)
         self.PutResponse = channel.unary_unary(
                 '/segue.v1.Catalog/PutResponse',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.PutResponseRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.PutResponseResponse.FromString,
+                request_serializer=segue_dot_v1_dot_responses__pb2.PutResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_responses__pb2.PutResponseResponse.FromString,
                 _registered_method=True)
         self.GetResponse = channel.unary_unary(
                 '/segue.v1.Catalog/GetResponse',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.GetResponseRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.GetResponseResponse.FromString,
+                request_serializer=segue_dot_v1_dot_responses__pb2.GetResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseResponse.FromString,
                 _registered_method=True)
         self.DeleteResponse = channel.unary_unary(
                 '/segue.v1.Catalog/DeleteResponse',
-                request_serializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.FromString,
+                request_serializer=segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.FromString,
                 _registered_method=True)
 
 
@@ -205,6 +210,7 @@ class CatalogServicer:
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    Workers and models (registration.proto)
     """
 
     def Register(self, request, context):
@@ -260,7 +266,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """Lookup returns the longest stored prefix of a token sequence, with the SSD replicas of each chunk.
+        """Chunks (chunks.proto)
+
+        Lookup returns the longest stored prefix of a token sequence, with the SSD replicas of each chunk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -358,7 +366,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetRetention(self, request, context):
-        """SetRetention sets how long one tenant's chunks are kept.
+        """Maintenance (maintenance.proto)
+
+        SetRetention sets how long one tenant's chunks are kept.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -407,7 +417,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AppendDecisions(self, request, context):
-        """AppendDecisions stores a batch of routing decisions as one object and indexes it in etcd.
+        """Routing decisions (decisions.proto)
+
+        AppendDecisions stores a batch of routing decisions as one object and indexes it in etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -428,7 +440,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PutResponse(self, request, context):
-        """PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. This
+        """Stored responses (responses.proto)
+
+        PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. This
         call and the next two do not use etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -454,163 +468,163 @@ def add_CatalogServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Register': grpc.unary_unary_rpc_method_handler(
                     servicer.Register,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.RegisterRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.RegisterResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.RegisterRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.RegisterResponse.SerializeToString,
             ),
             'KeepAlive': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepAlive,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.KeepAliveRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.KeepAliveResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.KeepAliveRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.KeepAliveResponse.SerializeToString,
             ),
             'Deregister': grpc.unary_unary_rpc_method_handler(
                     servicer.Deregister,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.DeregisterRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.DeregisterResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.DeregisterRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.DeregisterResponse.SerializeToString,
             ),
             'WatchEndpoints': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchEndpoints,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.WatchEndpointsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.EndpointMap.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.WatchEndpointsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.EndpointMap.SerializeToString,
             ),
             'ResolveName': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveName,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ResolveNameRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ResolveNameResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.ResolveNameRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.ResolveNameResponse.SerializeToString,
             ),
             'SetName': grpc.unary_unary_rpc_method_handler(
                     servicer.SetName,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.SetNameRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.SetNameResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.SetNameRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.SetNameResponse.SerializeToString,
             ),
             'ListModels': grpc.unary_unary_rpc_method_handler(
                     servicer.ListModels,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListModelsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListModelsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.ListModelsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.ListModelsResponse.SerializeToString,
             ),
             'Lookup': grpc.unary_unary_rpc_method_handler(
                     servicer.Lookup,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.LookupRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.LookupResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.LookupRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.LookupResponse.SerializeToString,
             ),
             'Publish': grpc.unary_unary_rpc_method_handler(
                     servicer.Publish,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.PublishRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.PublishResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.SerializeToString,
             ),
             'SetReplica': grpc.unary_unary_rpc_method_handler(
                     servicer.SetReplica,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.SetReplicaRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.SetReplicaResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.SerializeToString,
             ),
             'SetDemands': grpc.unary_unary_rpc_method_handler(
                     servicer.SetDemands,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.SetDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.SetDemandsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.SerializeToString,
             ),
             'RemoveDemands': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveDemands,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.RemoveDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.RemoveDemandsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.SerializeToString,
             ),
             'ListDemands': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDemands,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListDemandsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.SerializeToString,
             ),
             'WatchDemands': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchDemands,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.WatchDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.DemandMap.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.DemandMap.SerializeToString,
             ),
             'ConfirmRemovals': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfirmRemovals,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.SerializeToString,
             ),
             'Pin': grpc.unary_unary_rpc_method_handler(
                     servicer.Pin,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.PinRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.PinResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.PinRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.PinResponse.SerializeToString,
             ),
             'Unpin': grpc.unary_unary_rpc_method_handler(
                     servicer.Unpin,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.UnpinRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.UnpinResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.SerializeToString,
             ),
             'ListPins': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPins,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListPinsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListPinsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ListPinsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.ListPinsResponse.SerializeToString,
             ),
             'RecordUse': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordUse,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.RecordUseRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.RecordUseResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.RecordUseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.RecordUseResponse.SerializeToString,
             ),
             'ListChunks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListChunks,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListChunksRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListChunksResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ListChunksRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.ListChunksResponse.SerializeToString,
             ),
             'SetRetention': grpc.unary_unary_rpc_method_handler(
                     servicer.SetRetention,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.SetRetentionRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.SetRetentionResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.SerializeToString,
             ),
             'ListRetentions': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRetentions,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListRetentionsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListRetentionsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.SerializeToString,
             ),
             'CollectGarbage': grpc.unary_stream_rpc_method_handler(
                     servicer.CollectGarbage,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.CollectGarbageRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.CollectGarbageResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.CollectGarbageRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.CollectGarbageResponse.SerializeToString,
             ),
             'Purge': grpc.unary_stream_rpc_method_handler(
                     servicer.Purge,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.PurgeRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.PurgeResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.PurgeRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.PurgeResponse.SerializeToString,
             ),
             'Rebuild': grpc.unary_stream_rpc_method_handler(
                     servicer.Rebuild,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.RebuildRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.RebuildResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.RebuildRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.RebuildResponse.SerializeToString,
             ),
             'Repair': grpc.unary_stream_rpc_method_handler(
                     servicer.Repair,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.RepairRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.RepairResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_maintenance__pb2.RepairRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_maintenance__pb2.RepairResponse.SerializeToString,
             ),
             'AppendDecisions': grpc.unary_unary_rpc_method_handler(
                     servicer.AppendDecisions,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.AppendDecisionsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.AppendDecisionsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_decisions__pb2.AppendDecisionsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_decisions__pb2.AppendDecisionsResponse.SerializeToString,
             ),
             'ListDecisions': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDecisions,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.ListDecisionsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.ListDecisionsResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_decisions__pb2.ListDecisionsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_decisions__pb2.ListDecisionsResponse.SerializeToString,
             ),
             'GetDecision': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDecision,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_decisions__pb2.GetDecisionRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_decisions__pb2.GetDecisionResponse.SerializeToString,
             ),
             'PutResponse': grpc.unary_unary_rpc_method_handler(
                     servicer.PutResponse,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.PutResponseRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.PutResponseResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_responses__pb2.PutResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_responses__pb2.PutResponseResponse.SerializeToString,
             ),
             'GetResponse': grpc.unary_unary_rpc_method_handler(
                     servicer.GetResponse,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.GetResponseRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.GetResponseResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_responses__pb2.GetResponseResponse.SerializeToString,
             ),
             'DeleteResponse': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteResponse,
-                    request_deserializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.SerializeToString,
+                    request_deserializer=segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -625,6 +639,7 @@ class Catalog:
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    Workers and models (registration.proto)
     """
 
     @staticmethod
@@ -642,8 +657,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Register',
-            segue_dot_v1_dot_catalog__pb2.RegisterRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.RegisterResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.RegisterRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.RegisterResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -669,8 +684,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/KeepAlive',
-            segue_dot_v1_dot_catalog__pb2.KeepAliveRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.KeepAliveResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.KeepAliveRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.KeepAliveResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -696,8 +711,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Deregister',
-            segue_dot_v1_dot_catalog__pb2.DeregisterRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.DeregisterResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.DeregisterRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.DeregisterResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -723,8 +738,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/WatchEndpoints',
-            segue_dot_v1_dot_catalog__pb2.WatchEndpointsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.EndpointMap.FromString,
+            segue_dot_v1_dot_registration__pb2.WatchEndpointsRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.EndpointMap.FromString,
             options,
             channel_credentials,
             insecure,
@@ -750,8 +765,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ResolveName',
-            segue_dot_v1_dot_catalog__pb2.ResolveNameRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ResolveNameResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.ResolveNameRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.ResolveNameResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -777,8 +792,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/SetName',
-            segue_dot_v1_dot_catalog__pb2.SetNameRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.SetNameResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.SetNameRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.SetNameResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -804,8 +819,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListModels',
-            segue_dot_v1_dot_catalog__pb2.ListModelsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListModelsResponse.FromString,
+            segue_dot_v1_dot_registration__pb2.ListModelsRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.ListModelsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -831,8 +846,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Lookup',
-            segue_dot_v1_dot_catalog__pb2.LookupRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.LookupResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.LookupRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.LookupResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -858,8 +873,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Publish',
-            segue_dot_v1_dot_catalog__pb2.PublishRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.PublishResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.PublishRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.PublishResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -885,8 +900,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/SetReplica',
-            segue_dot_v1_dot_catalog__pb2.SetReplicaRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.SetReplicaResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -912,8 +927,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/SetDemands',
-            segue_dot_v1_dot_catalog__pb2.SetDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.SetDemandsResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -939,8 +954,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/RemoveDemands',
-            segue_dot_v1_dot_catalog__pb2.RemoveDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.RemoveDemandsResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -966,8 +981,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListDemands',
-            segue_dot_v1_dot_catalog__pb2.ListDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListDemandsResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -993,8 +1008,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/WatchDemands',
-            segue_dot_v1_dot_catalog__pb2.WatchDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.DemandMap.FromString,
+            segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.DemandMap.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1020,8 +1035,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ConfirmRemovals',
-            segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ConfirmRemovalsResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1047,8 +1062,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Pin',
-            segue_dot_v1_dot_catalog__pb2.PinRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.PinResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.PinResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1074,8 +1089,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Unpin',
-            segue_dot_v1_dot_catalog__pb2.UnpinRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.UnpinResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1101,8 +1116,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListPins',
-            segue_dot_v1_dot_catalog__pb2.ListPinsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListPinsResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.ListPinsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.ListPinsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1128,8 +1143,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/RecordUse',
-            segue_dot_v1_dot_catalog__pb2.RecordUseRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.RecordUseResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.RecordUseRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.RecordUseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1155,8 +1170,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListChunks',
-            segue_dot_v1_dot_catalog__pb2.ListChunksRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListChunksResponse.FromString,
+            segue_dot_v1_dot_chunks__pb2.ListChunksRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.ListChunksResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1182,8 +1197,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/SetRetention',
-            segue_dot_v1_dot_catalog__pb2.SetRetentionRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.SetRetentionResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.SetRetentionRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.SetRetentionResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1209,8 +1224,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListRetentions',
-            segue_dot_v1_dot_catalog__pb2.ListRetentionsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListRetentionsResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.ListRetentionsRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.ListRetentionsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1236,8 +1251,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/CollectGarbage',
-            segue_dot_v1_dot_catalog__pb2.CollectGarbageRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.CollectGarbageResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.CollectGarbageRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.CollectGarbageResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1263,8 +1278,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Purge',
-            segue_dot_v1_dot_catalog__pb2.PurgeRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.PurgeResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.PurgeRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.PurgeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1290,8 +1305,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Rebuild',
-            segue_dot_v1_dot_catalog__pb2.RebuildRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.RebuildResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.RebuildRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.RebuildResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1317,8 +1332,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/Repair',
-            segue_dot_v1_dot_catalog__pb2.RepairRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.RepairResponse.FromString,
+            segue_dot_v1_dot_maintenance__pb2.RepairRequest.SerializeToString,
+            segue_dot_v1_dot_maintenance__pb2.RepairResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1344,8 +1359,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/AppendDecisions',
-            segue_dot_v1_dot_catalog__pb2.AppendDecisionsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.AppendDecisionsResponse.FromString,
+            segue_dot_v1_dot_decisions__pb2.AppendDecisionsRequest.SerializeToString,
+            segue_dot_v1_dot_decisions__pb2.AppendDecisionsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1371,8 +1386,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/ListDecisions',
-            segue_dot_v1_dot_catalog__pb2.ListDecisionsRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.ListDecisionsResponse.FromString,
+            segue_dot_v1_dot_decisions__pb2.ListDecisionsRequest.SerializeToString,
+            segue_dot_v1_dot_decisions__pb2.ListDecisionsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1398,8 +1413,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/GetDecision',
-            segue_dot_v1_dot_catalog__pb2.GetDecisionRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.GetDecisionResponse.FromString,
+            segue_dot_v1_dot_decisions__pb2.GetDecisionRequest.SerializeToString,
+            segue_dot_v1_dot_decisions__pb2.GetDecisionResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1425,8 +1440,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/PutResponse',
-            segue_dot_v1_dot_catalog__pb2.PutResponseRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.PutResponseResponse.FromString,
+            segue_dot_v1_dot_responses__pb2.PutResponseRequest.SerializeToString,
+            segue_dot_v1_dot_responses__pb2.PutResponseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1452,8 +1467,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/GetResponse',
-            segue_dot_v1_dot_catalog__pb2.GetResponseRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.GetResponseResponse.FromString,
+            segue_dot_v1_dot_responses__pb2.GetResponseRequest.SerializeToString,
+            segue_dot_v1_dot_responses__pb2.GetResponseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1479,8 +1494,8 @@ class Catalog:
             request,
             target,
             '/segue.v1.Catalog/DeleteResponse',
-            segue_dot_v1_dot_catalog__pb2.DeleteResponseRequest.SerializeToString,
-            segue_dot_v1_dot_catalog__pb2.DeleteResponseResponse.FromString,
+            segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.SerializeToString,
+            segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.FromString,
             options,
             channel_credentials,
             insecure,

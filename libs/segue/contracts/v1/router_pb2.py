@@ -22,14 +22,14 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from segue.contracts.v1 import catalog_pb2 as segue_dot_v1_dot_catalog__pb2
 from segue.contracts.v1 import common_pb2 as segue_dot_v1_dot_common__pb2
 from segue.contracts.v1 import pool_pb2 as segue_dot_v1_dot_pool__pb2
+from segue.contracts.v1 import registration_pb2 as segue_dot_v1_dot_registration__pb2
 from segue.contracts.v1 import tunnel_pb2 as segue_dot_v1_dot_tunnel__pb2
 from segue.contracts.v1 import worker_pb2 as segue_dot_v1_dot_worker__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/router.proto\x12\x08segue.v1\x1a\x16segue/v1/catalog.proto\x1a\x15segue/v1/common.proto\x1a\x13segue/v1/pool.proto\x1a\x15segue/v1/tunnel.proto\x1a\x15segue/v1/worker.proto\"\x9a\x01\n\rAttachMessage\x12+\n\x06submit\x18\x01 \x01(\x0b\x32\x19.segue.v1.GenerateRequestH\x00\x12)\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x17.segue.v1.CancelRequestH\x00\x12&\n\x08\x64\x65livery\x18\x03 \x01(\x0b\x32\x12.segue.v1.DeliveryH\x00\x42\t\n\x07message\"\x8d\x01\n\x0fGenerateRequest\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x11\n\tdelivered\x18\x02 \x01(\r\x12\x13\n\x0b\x66ingerprint\x18\x03 \x01(\t\x12\x14\n\x0clast_attempt\x18\x04 \x01(\r\x12\x0e\n\x06sliced\x18\x05 \x01(\x08\"#\n\rCancelRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x10\n\x0e\x43\x61ncelResponse\"\xe1\x01\n\x08\x44\x65livery\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12*\n\x06tokens\x18\x02 \x01(\x0b\x32\x18.segue.v1.TokensDeliveryH\x00\x12\x30\n\tcompleted\x18\x03 \x01(\x0b\x32\x1b.segue.v1.CompletedDeliveryH\x00\x12(\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x17.segue.v1.ErrorDeliveryH\x00\x12\x30\n\tcancelled\x18\x05 \x01(\x0b\x32\x1b.segue.v1.CancelledDeliveryH\x00\x42\x07\n\x05\x65vent\"\xec\x01\n\x0eTokensDelivery\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0e\n\x06tokens\x18\x02 \x03(\r\x12)\n\x08logprobs\x18\x03 \x03(\x0b\x32\x17.segue.v1.TokenLogprobs\x12\x1e\n\x05usage\x18\x04 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\t\x12(\n\x07started\x18\x06 \x03(\x0b\x32\x17.segue.v1.AttemptReport\x12\x31\n\x0fprompt_logprobs\x18\x07 \x01(\x0b\x32\x18.segue.v1.PromptLogprobs\"\xe1\x01\n\rAttemptReport\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nresumed_at\x18\x04 \x01(\r\x12\x1c\n\x04tier\x18\x05 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x19\n\x11predicted_ttft_ms\x18\x08 \x01(\x02\x12\x0f\n\x07ttft_ms\x18\t \x01(\x02\"\xa7\x01\n\x06Served\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x0f\n\x07workers\x18\x02 \x03(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x10\n\x08\x61ttempts\x18\x04 \x01(\r\x12\x1c\n\x04tier\x18\x05 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\"\n\x07timings\x18\x06 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x19\n\x11predicted_ttft_ms\x18\x07 \x01(\x02\"\x84\x01\n\x11\x43ompletedDelivery\x12-\n\rfinish_reason\x18\x01 \x01(\x0e\x32\x16.segue.v1.FinishReason\x12\x1e\n\x05usage\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x03 \x01(\x0b\x32\x10.segue.v1.Served\"\x88\x01\n\rErrorDelivery\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x03 \x01(\r\x12\x1e\n\x05usage\x18\x04 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x05 \x01(\x0b\x32\x10.segue.v1.Served\"U\n\x11\x43\x61ncelledDelivery\x12\x1e\n\x05usage\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x02 \x01(\x0b\x32\x10.segue.v1.Served\"\\\n\x0e\x45xplainRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06tokens\x18\x02 \x03(\r\x12\x16\n\x0emax_new_tokens\x18\x03 \x01(\r\x12\x13\n\x0btenant_salt\x18\x04 \x01(\t\"T\n\tChainNode\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\r\x12\x0b\n\x03\x65nd\x18\x03 \x01(\r\x12\x0f\n\x07\x64urable\x18\x04 \x01(\x08\x12\x0c\n\x04tail\x18\x05 \x01(\x08\"W\n\x0e\x45xplainedChain\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04root\x18\x02 \x01(\t\x12\"\n\x05nodes\x18\x03 \x03(\x0b\x32\x13.segue.v1.ChainNode\"\'\n\x06Pruned\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xa8\x01\n\x0f\x45xplainResponse\x12#\n\x06ranked\x18\x01 \x03(\x0b\x32\x13.segue.v1.Candidate\x12 \n\x06pruned\x18\x02 \x03(\x0b\x32\x10.segue.v1.Pruned\x12(\n\x06\x63hains\x18\x03 \x03(\x0b\x32\x18.segue.v1.ExplainedChain\x12\x12\n\ninfeasible\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x03\"\x14\n\x12ListWorkersRequest\"\xa9\x01\n\x0cWorkerStatus\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12&\n\theartbeat\x18\x02 \x01(\x0b\x32\x13.segue.v1.Heartbeat\x12\x18\n\x10heartbeat_age_ms\x18\x03 \x01(\r\x12\x0f\n\x07tunnels\x18\x04 \x01(\r\x12\x10\n\x08resident\x18\x05 \x01(\r\x12\x0e\n\x06listed\x18\x06 \x01(\x08\"o\n\x13ListWorkersResponse\x12\'\n\x07workers\x18\x01 \x03(\x0b\x32\x16.segue.v1.WorkerStatus\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07waiting\x18\x03 \x01(\r\x12\x0c\n\x04held\x18\x04 \x01(\r\"\x10\n\x0eGetPoolRequest\"5\n\x0fGetPoolResponse\x12\"\n\x04pool\x18\x01 \x01(\x0b\x32\x14.segue.v1.PoolStatus\"G\n\x14\x44rainEndpointRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0e\n\x06resume\x18\x03 \x01(\x08\":\n\x15\x44rainEndpointResponse\x12\x11\n\tendpoints\x18\x01 \x01(\r\x12\x0e\n\x06routes\x18\x02 \x01(\r\"\x17\n\x15SwapGenerationRequest\",\n\x16SwapGenerationResponse\x12\x12\n\ngeneration\x18\x01 \x01(\x04\"~\n\x14SetPoolPolicyRequest\x12\x38\n\x05knobs\x18\x01 \x03(\x0b\x32).segue.v1.SetPoolPolicyRequest.KnobsEntry\x1a,\n\nKnobsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x83\x01\n\x15SetPoolPolicyResponse\x12;\n\x06policy\x18\x01 \x03(\x0b\x32+.segue.v1.SetPoolPolicyResponse.PolicyEntry\x1a-\n\x0bPolicyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\xf7\x04\n\x06Router\x12.\n\x06\x41ttach\x12\x0f.segue.v1.Frame\x1a\x0f.segue.v1.Frame(\x01\x30\x01\x12;\n\x08Generate\x12\x19.segue.v1.GenerateRequest\x1a\x12.segue.v1.Delivery0\x01\x12;\n\x06\x43\x61ncel\x12\x17.segue.v1.CancelRequest\x1a\x18.segue.v1.CancelResponse\x12>\n\x07\x45xplain\x12\x18.segue.v1.ExplainRequest\x1a\x19.segue.v1.ExplainResponse\x12J\n\x0bListWorkers\x12\x1c.segue.v1.ListWorkersRequest\x1a\x1d.segue.v1.ListWorkersResponse\x12>\n\x07GetPool\x12\x18.segue.v1.GetPoolRequest\x1a\x19.segue.v1.GetPoolResponse\x12P\n\rDrainEndpoint\x12\x1e.segue.v1.DrainEndpointRequest\x1a\x1f.segue.v1.DrainEndpointResponse\x12S\n\x0eSwapGeneration\x12\x1f.segue.v1.SwapGenerationRequest\x1a .segue.v1.SwapGenerationResponse\x12P\n\rSetPoolPolicy\x12\x1e.segue.v1.SetPoolPolicyRequest\x1a\x1f.segue.v1.SetPoolPolicyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/router.proto\x12\x08segue.v1\x1a\x15segue/v1/common.proto\x1a\x13segue/v1/pool.proto\x1a\x1bsegue/v1/registration.proto\x1a\x15segue/v1/tunnel.proto\x1a\x15segue/v1/worker.proto\"\x9a\x01\n\rAttachMessage\x12+\n\x06submit\x18\x01 \x01(\x0b\x32\x19.segue.v1.GenerateRequestH\x00\x12)\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x17.segue.v1.CancelRequestH\x00\x12&\n\x08\x64\x65livery\x18\x03 \x01(\x0b\x32\x12.segue.v1.DeliveryH\x00\x42\t\n\x07message\"\x8d\x01\n\x0fGenerateRequest\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x11\n\tdelivered\x18\x02 \x01(\r\x12\x13\n\x0b\x66ingerprint\x18\x03 \x01(\t\x12\x14\n\x0clast_attempt\x18\x04 \x01(\r\x12\x0e\n\x06sliced\x18\x05 \x01(\x08\"#\n\rCancelRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x10\n\x0e\x43\x61ncelResponse\"\xe1\x01\n\x08\x44\x65livery\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12*\n\x06tokens\x18\x02 \x01(\x0b\x32\x18.segue.v1.TokensDeliveryH\x00\x12\x30\n\tcompleted\x18\x03 \x01(\x0b\x32\x1b.segue.v1.CompletedDeliveryH\x00\x12(\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x17.segue.v1.ErrorDeliveryH\x00\x12\x30\n\tcancelled\x18\x05 \x01(\x0b\x32\x1b.segue.v1.CancelledDeliveryH\x00\x42\x07\n\x05\x65vent\"\xec\x01\n\x0eTokensDelivery\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0e\n\x06tokens\x18\x02 \x03(\r\x12)\n\x08logprobs\x18\x03 \x03(\x0b\x32\x17.segue.v1.TokenLogprobs\x12\x1e\n\x05usage\x18\x04 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\t\x12(\n\x07started\x18\x06 \x03(\x0b\x32\x17.segue.v1.AttemptReport\x12\x31\n\x0fprompt_logprobs\x18\x07 \x01(\x0b\x32\x18.segue.v1.PromptLogprobs\"\xe1\x01\n\rAttemptReport\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nresumed_at\x18\x04 \x01(\r\x12\x1c\n\x04tier\x18\x05 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x19\n\x11predicted_ttft_ms\x18\x08 \x01(\x02\x12\x0f\n\x07ttft_ms\x18\t \x01(\x02\"\xa7\x01\n\x06Served\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x0f\n\x07workers\x18\x02 \x03(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x10\n\x08\x61ttempts\x18\x04 \x01(\r\x12\x1c\n\x04tier\x18\x05 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\"\n\x07timings\x18\x06 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x19\n\x11predicted_ttft_ms\x18\x07 \x01(\x02\"\x84\x01\n\x11\x43ompletedDelivery\x12-\n\rfinish_reason\x18\x01 \x01(\x0e\x32\x16.segue.v1.FinishReason\x12\x1e\n\x05usage\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x03 \x01(\x0b\x32\x10.segue.v1.Served\"\x88\x01\n\rErrorDelivery\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x03 \x01(\r\x12\x1e\n\x05usage\x18\x04 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x05 \x01(\x0b\x32\x10.segue.v1.Served\"U\n\x11\x43\x61ncelledDelivery\x12\x1e\n\x05usage\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Usage\x12 \n\x06served\x18\x02 \x01(\x0b\x32\x10.segue.v1.Served\"\\\n\x0e\x45xplainRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06tokens\x18\x02 \x03(\r\x12\x16\n\x0emax_new_tokens\x18\x03 \x01(\r\x12\x13\n\x0btenant_salt\x18\x04 \x01(\t\"T\n\tChainNode\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\r\x12\x0b\n\x03\x65nd\x18\x03 \x01(\r\x12\x0f\n\x07\x64urable\x18\x04 \x01(\x08\x12\x0c\n\x04tail\x18\x05 \x01(\x08\"W\n\x0e\x45xplainedChain\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04root\x18\x02 \x01(\t\x12\"\n\x05nodes\x18\x03 \x03(\x0b\x32\x13.segue.v1.ChainNode\"\'\n\x06Pruned\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xa8\x01\n\x0f\x45xplainResponse\x12#\n\x06ranked\x18\x01 \x03(\x0b\x32\x13.segue.v1.Candidate\x12 \n\x06pruned\x18\x02 \x03(\x0b\x32\x10.segue.v1.Pruned\x12(\n\x06\x63hains\x18\x03 \x03(\x0b\x32\x18.segue.v1.ExplainedChain\x12\x12\n\ninfeasible\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x03\"\x14\n\x12ListWorkersRequest\"\xa9\x01\n\x0cWorkerStatus\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12&\n\theartbeat\x18\x02 \x01(\x0b\x32\x13.segue.v1.Heartbeat\x12\x18\n\x10heartbeat_age_ms\x18\x03 \x01(\r\x12\x0f\n\x07tunnels\x18\x04 \x01(\r\x12\x10\n\x08resident\x18\x05 \x01(\r\x12\x0e\n\x06listed\x18\x06 \x01(\x08\"o\n\x13ListWorkersResponse\x12\'\n\x07workers\x18\x01 \x03(\x0b\x32\x16.segue.v1.WorkerStatus\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07waiting\x18\x03 \x01(\r\x12\x0c\n\x04held\x18\x04 \x01(\r\"\x10\n\x0eGetPoolRequest\"5\n\x0fGetPoolResponse\x12\"\n\x04pool\x18\x01 \x01(\x0b\x32\x14.segue.v1.PoolStatus\"G\n\x14\x44rainEndpointRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0e\n\x06resume\x18\x03 \x01(\x08\":\n\x15\x44rainEndpointResponse\x12\x11\n\tendpoints\x18\x01 \x01(\r\x12\x0e\n\x06routes\x18\x02 \x01(\r\"\x17\n\x15SwapGenerationRequest\",\n\x16SwapGenerationResponse\x12\x12\n\ngeneration\x18\x01 \x01(\x04\"~\n\x14SetPoolPolicyRequest\x12\x38\n\x05knobs\x18\x01 \x03(\x0b\x32).segue.v1.SetPoolPolicyRequest.KnobsEntry\x1a,\n\nKnobsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x83\x01\n\x15SetPoolPolicyResponse\x12;\n\x06policy\x18\x01 \x03(\x0b\x32+.segue.v1.SetPoolPolicyResponse.PolicyEntry\x1a-\n\x0bPolicyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\xf7\x04\n\x06Router\x12.\n\x06\x41ttach\x12\x0f.segue.v1.Frame\x1a\x0f.segue.v1.Frame(\x01\x30\x01\x12;\n\x08Generate\x12\x19.segue.v1.GenerateRequest\x1a\x12.segue.v1.Delivery0\x01\x12;\n\x06\x43\x61ncel\x12\x17.segue.v1.CancelRequest\x1a\x18.segue.v1.CancelResponse\x12>\n\x07\x45xplain\x12\x18.segue.v1.ExplainRequest\x1a\x19.segue.v1.ExplainResponse\x12J\n\x0bListWorkers\x12\x1c.segue.v1.ListWorkersRequest\x1a\x1d.segue.v1.ListWorkersResponse\x12>\n\x07GetPool\x12\x18.segue.v1.GetPoolRequest\x1a\x19.segue.v1.GetPoolResponse\x12P\n\rDrainEndpoint\x12\x1e.segue.v1.DrainEndpointRequest\x1a\x1f.segue.v1.DrainEndpointResponse\x12S\n\x0eSwapGeneration\x12\x1f.segue.v1.SwapGenerationRequest\x1a .segue.v1.SwapGenerationResponse\x12P\n\rSetPoolPolicy\x12\x1e.segue.v1.SetPoolPolicyRequest\x1a\x1f.segue.v1.SetPoolPolicyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,64 +40,64 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETPOOLPOLICYREQUEST_KNOBSENTRY']._serialized_options = b'8\001'
   _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._loaded_options = None
   _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._serialized_options = b'8\001'
-  _globals['_ATTACHMESSAGE']._serialized_start=150
-  _globals['_ATTACHMESSAGE']._serialized_end=304
-  _globals['_GENERATEREQUEST']._serialized_start=307
-  _globals['_GENERATEREQUEST']._serialized_end=448
-  _globals['_CANCELREQUEST']._serialized_start=450
-  _globals['_CANCELREQUEST']._serialized_end=485
-  _globals['_CANCELRESPONSE']._serialized_start=487
-  _globals['_CANCELRESPONSE']._serialized_end=503
-  _globals['_DELIVERY']._serialized_start=506
-  _globals['_DELIVERY']._serialized_end=731
-  _globals['_TOKENSDELIVERY']._serialized_start=734
-  _globals['_TOKENSDELIVERY']._serialized_end=970
-  _globals['_ATTEMPTREPORT']._serialized_start=973
-  _globals['_ATTEMPTREPORT']._serialized_end=1198
-  _globals['_SERVED']._serialized_start=1201
-  _globals['_SERVED']._serialized_end=1368
-  _globals['_COMPLETEDDELIVERY']._serialized_start=1371
-  _globals['_COMPLETEDDELIVERY']._serialized_end=1503
-  _globals['_ERRORDELIVERY']._serialized_start=1506
-  _globals['_ERRORDELIVERY']._serialized_end=1642
-  _globals['_CANCELLEDDELIVERY']._serialized_start=1644
-  _globals['_CANCELLEDDELIVERY']._serialized_end=1729
-  _globals['_EXPLAINREQUEST']._serialized_start=1731
-  _globals['_EXPLAINREQUEST']._serialized_end=1823
-  _globals['_CHAINNODE']._serialized_start=1825
-  _globals['_CHAINNODE']._serialized_end=1909
-  _globals['_EXPLAINEDCHAIN']._serialized_start=1911
-  _globals['_EXPLAINEDCHAIN']._serialized_end=1998
-  _globals['_PRUNED']._serialized_start=2000
-  _globals['_PRUNED']._serialized_end=2039
-  _globals['_EXPLAINRESPONSE']._serialized_start=2042
-  _globals['_EXPLAINRESPONSE']._serialized_end=2210
-  _globals['_LISTWORKERSREQUEST']._serialized_start=2212
-  _globals['_LISTWORKERSREQUEST']._serialized_end=2232
-  _globals['_WORKERSTATUS']._serialized_start=2235
-  _globals['_WORKERSTATUS']._serialized_end=2404
-  _globals['_LISTWORKERSRESPONSE']._serialized_start=2406
-  _globals['_LISTWORKERSRESPONSE']._serialized_end=2517
-  _globals['_GETPOOLREQUEST']._serialized_start=2519
-  _globals['_GETPOOLREQUEST']._serialized_end=2535
-  _globals['_GETPOOLRESPONSE']._serialized_start=2537
-  _globals['_GETPOOLRESPONSE']._serialized_end=2590
-  _globals['_DRAINENDPOINTREQUEST']._serialized_start=2592
-  _globals['_DRAINENDPOINTREQUEST']._serialized_end=2663
-  _globals['_DRAINENDPOINTRESPONSE']._serialized_start=2665
-  _globals['_DRAINENDPOINTRESPONSE']._serialized_end=2723
-  _globals['_SWAPGENERATIONREQUEST']._serialized_start=2725
-  _globals['_SWAPGENERATIONREQUEST']._serialized_end=2748
-  _globals['_SWAPGENERATIONRESPONSE']._serialized_start=2750
-  _globals['_SWAPGENERATIONRESPONSE']._serialized_end=2794
-  _globals['_SETPOOLPOLICYREQUEST']._serialized_start=2796
-  _globals['_SETPOOLPOLICYREQUEST']._serialized_end=2922
-  _globals['_SETPOOLPOLICYREQUEST_KNOBSENTRY']._serialized_start=2878
-  _globals['_SETPOOLPOLICYREQUEST_KNOBSENTRY']._serialized_end=2922
-  _globals['_SETPOOLPOLICYRESPONSE']._serialized_start=2925
-  _globals['_SETPOOLPOLICYRESPONSE']._serialized_end=3056
-  _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._serialized_start=3011
-  _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._serialized_end=3056
-  _globals['_ROUTER']._serialized_start=3059
-  _globals['_ROUTER']._serialized_end=3690
+  _globals['_ATTACHMESSAGE']._serialized_start=155
+  _globals['_ATTACHMESSAGE']._serialized_end=309
+  _globals['_GENERATEREQUEST']._serialized_start=312
+  _globals['_GENERATEREQUEST']._serialized_end=453
+  _globals['_CANCELREQUEST']._serialized_start=455
+  _globals['_CANCELREQUEST']._serialized_end=490
+  _globals['_CANCELRESPONSE']._serialized_start=492
+  _globals['_CANCELRESPONSE']._serialized_end=508
+  _globals['_DELIVERY']._serialized_start=511
+  _globals['_DELIVERY']._serialized_end=736
+  _globals['_TOKENSDELIVERY']._serialized_start=739
+  _globals['_TOKENSDELIVERY']._serialized_end=975
+  _globals['_ATTEMPTREPORT']._serialized_start=978
+  _globals['_ATTEMPTREPORT']._serialized_end=1203
+  _globals['_SERVED']._serialized_start=1206
+  _globals['_SERVED']._serialized_end=1373
+  _globals['_COMPLETEDDELIVERY']._serialized_start=1376
+  _globals['_COMPLETEDDELIVERY']._serialized_end=1508
+  _globals['_ERRORDELIVERY']._serialized_start=1511
+  _globals['_ERRORDELIVERY']._serialized_end=1647
+  _globals['_CANCELLEDDELIVERY']._serialized_start=1649
+  _globals['_CANCELLEDDELIVERY']._serialized_end=1734
+  _globals['_EXPLAINREQUEST']._serialized_start=1736
+  _globals['_EXPLAINREQUEST']._serialized_end=1828
+  _globals['_CHAINNODE']._serialized_start=1830
+  _globals['_CHAINNODE']._serialized_end=1914
+  _globals['_EXPLAINEDCHAIN']._serialized_start=1916
+  _globals['_EXPLAINEDCHAIN']._serialized_end=2003
+  _globals['_PRUNED']._serialized_start=2005
+  _globals['_PRUNED']._serialized_end=2044
+  _globals['_EXPLAINRESPONSE']._serialized_start=2047
+  _globals['_EXPLAINRESPONSE']._serialized_end=2215
+  _globals['_LISTWORKERSREQUEST']._serialized_start=2217
+  _globals['_LISTWORKERSREQUEST']._serialized_end=2237
+  _globals['_WORKERSTATUS']._serialized_start=2240
+  _globals['_WORKERSTATUS']._serialized_end=2409
+  _globals['_LISTWORKERSRESPONSE']._serialized_start=2411
+  _globals['_LISTWORKERSRESPONSE']._serialized_end=2522
+  _globals['_GETPOOLREQUEST']._serialized_start=2524
+  _globals['_GETPOOLREQUEST']._serialized_end=2540
+  _globals['_GETPOOLRESPONSE']._serialized_start=2542
+  _globals['_GETPOOLRESPONSE']._serialized_end=2595
+  _globals['_DRAINENDPOINTREQUEST']._serialized_start=2597
+  _globals['_DRAINENDPOINTREQUEST']._serialized_end=2668
+  _globals['_DRAINENDPOINTRESPONSE']._serialized_start=2670
+  _globals['_DRAINENDPOINTRESPONSE']._serialized_end=2728
+  _globals['_SWAPGENERATIONREQUEST']._serialized_start=2730
+  _globals['_SWAPGENERATIONREQUEST']._serialized_end=2753
+  _globals['_SWAPGENERATIONRESPONSE']._serialized_start=2755
+  _globals['_SWAPGENERATIONRESPONSE']._serialized_end=2799
+  _globals['_SETPOOLPOLICYREQUEST']._serialized_start=2801
+  _globals['_SETPOOLPOLICYREQUEST']._serialized_end=2927
+  _globals['_SETPOOLPOLICYREQUEST_KNOBSENTRY']._serialized_start=2883
+  _globals['_SETPOOLPOLICYREQUEST_KNOBSENTRY']._serialized_end=2927
+  _globals['_SETPOOLPOLICYRESPONSE']._serialized_start=2930
+  _globals['_SETPOOLPOLICYRESPONSE']._serialized_end=3061
+  _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._serialized_start=3016
+  _globals['_SETPOOLPOLICYRESPONSE_POLICYENTRY']._serialized_end=3061
+  _globals['_ROUTER']._serialized_start=3064
+  _globals['_ROUTER']._serialized_end=3695
 # @@protoc_insertion_point(module_scope)

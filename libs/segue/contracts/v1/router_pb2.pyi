@@ -1,6 +1,6 @@
-from segue.contracts.v1 import catalog_pb2 as _catalog_pb2
 from segue.contracts.v1 import common_pb2 as _common_pb2
 from segue.contracts.v1 import pool_pb2 as _pool_pb2
+from segue.contracts.v1 import registration_pb2 as _registration_pb2
 from segue.contracts.v1 import tunnel_pb2 as _tunnel_pb2
 from segue.contracts.v1 import worker_pb2 as _worker_pb2
 from google.protobuf.internal import containers as _containers
@@ -219,13 +219,13 @@ class WorkerStatus(_message.Message):
     TUNNELS_FIELD_NUMBER: _ClassVar[int]
     RESIDENT_FIELD_NUMBER: _ClassVar[int]
     LISTED_FIELD_NUMBER: _ClassVar[int]
-    endpoint: _catalog_pb2.Endpoint
+    endpoint: _registration_pb2.Endpoint
     heartbeat: _worker_pb2.Heartbeat
     heartbeat_age_ms: int
     tunnels: int
     resident: int
     listed: bool
-    def __init__(self, endpoint: _Optional[_Union[_catalog_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ...) -> None: ...
+    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
     __slots__ = ("workers", "revision", "waiting", "held")

@@ -22,12 +22,13 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from segue.contracts.v1 import catalog_pb2 as segue_dot_v1_dot_catalog__pb2
+from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
 from segue.contracts.v1 import common_pb2 as segue_dot_v1_dot_common__pb2
+from segue.contracts.v1 import registration_pb2 as segue_dot_v1_dot_registration__pb2
 from segue.contracts.v1 import tunnel_pb2 as segue_dot_v1_dot_tunnel__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/worker.proto\x12\x08segue.v1\x1a\x16segue/v1/catalog.proto\x1a\x15segue/v1/common.proto\x1a\x15segue/v1/tunnel.proto\"\xdc\x02\n\rTunnelMessage\x12 \n\x05offer\x18\x01 \x01(\x0b\x32\x0f.segue.v1.OfferH\x00\x12\"\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x10.segue.v1.CancelH\x00\x12+\n\x0boffer_reply\x18\x03 \x01(\x0b\x32\x14.segue.v1.OfferReplyH\x00\x12 \n\x05\x64\x65lta\x18\x04 \x01(\x0b\x32\x0f.segue.v1.DeltaH\x00\x12\"\n\x06result\x18\x05 \x01(\x0b\x32\x10.segue.v1.ResultH\x00\x12(\n\theartbeat\x18\x06 \x01(\x0b\x32\x13.segue.v1.HeartbeatH\x00\x12\x35\n\x10snapshot_request\x18\x07 \x01(\x0b\x32\x19.segue.v1.SnapshotRequestH\x00\x12&\n\x05\x65lect\x18\x08 \x01(\x0b\x32\x15.segue.v1.ElectTunnelH\x00\x42\t\n\x07message\"\xd2\x01\n\x05Offer\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12,\n\x07request\x18\x03 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12&\n\tcandidate\x18\x05 \x01(\x0b\x32\x13.segue.v1.Candidate\x12#\n\x05\x63hain\x18\x06 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\"C\n\x06\x43\x61ncel\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"\xb0\x01\n\nOfferReply\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\x12\'\n\x06reason\x18\x04 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x1c\n\x04load\x18\x06 \x01(\x0b\x32\x0e.segue.v1.Load\"k\n\x04Load\x12\x10\n\x08queue_ms\x18\x01 \x01(\x02\x12\x0e\n\x06\x61\x63tive\x18\x02 \x01(\r\x12\x10\n\x08\x64\x65\x63oding\x18\x03 \x01(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\r\x12\x1e\n\x05pages\x18\x05 \x01(\x0b\x32\x0f.segue.v1.Pages\"~\n\x05Pages\x12\r\n\x05total\x18\x01 \x01(\r\x12\x0c\n\x04\x66ree\x18\x02 \x01(\r\x12\x10\n\x08reserved\x18\x03 \x01(\r\x12\x0f\n\x07loading\x18\x04 \x01(\r\x12\x10\n\x08resident\x18\x05 \x01(\r\x12\x10\n\x08\x65victing\x18\x06 \x01(\r\x12\x11\n\tevictable\x18\x07 \x01(\r\"\x83\x02\n\x05\x44\x65lta\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\r\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12)\n\x08logprobs\x18\x05 \x03(\x0b\x32\x17.segue.v1.TokenLogprobs\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x31\n\x0fprompt_logprobs\x18\x08 \x01(\x0b\x32\x18.segue.v1.PromptLogprobs\"\x80\x02\n\x06Result\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x06status\x18\x03 \x01(\x0e\x32\x16.segue.v1.ResultStatus\x12-\n\rfinish_reason\x18\x04 \x01(\x0e\x32\x16.segue.v1.FinishReason\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x11\n\theartbeat\x18\x08 \x01(\x04\"|\n\x08Resident\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x1c\n\x04tier\x18\x03 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12\x12\n\narrival_ms\x18\x05 \x01(\x02\x12\x0e\n\x06groups\x18\x06 \x03(\t\"2\n\x04Gone\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x1c\n\x04tier\x18\x02 \x01(\x0e\x32\x0e.segue.v1.Tier\"9\n\x0bPrefillCost\x12\x14\n\x0cup_to_tokens\x18\x01 \x01(\r\x12\x14\n\x0cms_per_token\x18\x02 \x01(\x02\",\n\nDecodeCost\x12\r\n\x05lanes\x18\x01 \x01(\r\x12\x0f\n\x07step_ms\x18\x02 \x01(\x02\"m\n\x08TierCost\x12\x1c\n\x04tier\x18\x01 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x12\n\nlatency_ms\x18\x02 \x01(\x02\x12\x14\n\x0c\x62ytes_per_ms\x18\x03 \x01(\x02\x12\x19\n\x11\x62reak_even_tokens\x18\x04 \x01(\r\"\xd4\x03\n\tHeartbeat\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04node\x18\x05 \x01(\t\x12\x10\n\x08\x64raining\x18\x06 \x01(\x08\x12\x1c\n\x04load\x18\x07 \x01(\x0b\x32\x0e.segue.v1.Load\x12\r\n\x05lanes\x18\x08 \x01(\r\x12\x13\n\x0bpage_tokens\x18\t \x01(\r\x12\x13\n\x0bmax_context\x18\n \x01(\r\x12\x0e\n\x06models\x18\x0b \x03(\t\x12&\n\x07prefill\x18\x0c \x03(\x0b\x32\x15.segue.v1.PrefillCost\x12$\n\x06\x64\x65\x63ode\x18\r \x03(\x0b\x32\x14.segue.v1.DecodeCost\x12!\n\x05tiers\x18\x0e \x03(\x0b\x32\x12.segue.v1.TierCost\x12$\n\x08resident\x18\x0f \x03(\x0b\x32\x12.segue.v1.Resident\x12\x1c\n\x04gone\x18\x10 \x03(\x0b\x32\x0e.segue.v1.Gone\x12\x10\n\x08snapshot\x18\x11 \x01(\x08\x12\x17\n\x0f\x62ytes_per_token\x18\x12 \x01(\r\x12\x1e\n\x16max_num_batched_tokens\x18\x13 \x01(\r\"\x11\n\x0fSnapshotRequest\"\x1b\n\x0b\x45lectTunnel\x12\x0c\n\x04term\x18\x01 \x01(\x04\"\x90\x01\n\x15WorkerGenerateRequest\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12#\n\x05\x63hain\x18\x03 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\"\x91\x01\n\x16WorkerGenerateResponse\x12(\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x0b\x32\x14.segue.v1.OfferReplyH\x00\x12 \n\x05\x64\x65lta\x18\x02 \x01(\x0b\x32\x0f.segue.v1.DeltaH\x00\x12\"\n\x06result\x18\x03 \x01(\x0b\x32\x10.segue.v1.ResultH\x00\x42\x07\n\x05\x65vent\"\x11\n\x0f\x44\x65scribeRequest\"\x8c\x03\n\x10\x44\x65scribeResponse\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Model\x12(\n\x0bobservation\x18\x03 \x01(\x0b\x32\x13.segue.v1.Heartbeat\x12\x34\n\x05pages\x18\x04 \x03(\x0b\x32%.segue.v1.DescribeResponse.PagesEntry\x12\x12\n\ndisk_bytes\x18\x05 \x01(\x04\x12\x16\n\x0e\x64isk_cap_bytes\x18\x06 \x01(\x04\x12\x1b\n\x13\x63heckpoints_pending\x18\x07 \x01(\r\x12\x1c\n\x14\x63heckpoints_deferred\x18\x08 \x01(\x04\x12+\n\x0b\x61ssignments\x18\t \x03(\x0b\x32\x16.segue.v1.AssignmentId\x1a=\n\nPagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Pages:\x02\x38\x01\" \n\x0c\x44rainRequest\x12\x10\n\x08grace_ms\x18\x01 \x01(\r\"F\n\rDrainResponse\x12\r\n\x05\x63lean\x18\x01 \x01(\x08\x12\x11\n\tcancelled\x18\x02 \x01(\r\x12\x13\n\x0bunpublished\x18\x03 \x01(\r\"\x97\x01\n\x11\x46\x65tchChunkRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0c\n\x04hash\x18\x04 \x01(\t\x12\r\n\x05group\x18\x05 \x01(\t\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x0e\n\x06offset\x18\x07 \x01(\x04\x12\x0e\n\x06length\x18\x08 \x01(\x04\"@\n\x12\x46\x65tchChunkResponse\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x03 \x01(\x04\x32\xd1\x02\n\x06Worker\x12.\n\x06\x41ttach\x12\x0f.segue.v1.Frame\x1a\x0f.segue.v1.Frame(\x01\x30\x01\x12O\n\x08Generate\x12\x1f.segue.v1.WorkerGenerateRequest\x1a .segue.v1.WorkerGenerateResponse0\x01\x12\x41\n\x08\x44\x65scribe\x12\x19.segue.v1.DescribeRequest\x1a\x1a.segue.v1.DescribeResponse\x12\x38\n\x05\x44rain\x12\x16.segue.v1.DrainRequest\x1a\x17.segue.v1.DrainResponse\x12I\n\nFetchChunk\x12\x1b.segue.v1.FetchChunkRequest\x1a\x1c.segue.v1.FetchChunkResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/worker.proto\x12\x08segue.v1\x1a\x15segue/v1/chunks.proto\x1a\x15segue/v1/common.proto\x1a\x1bsegue/v1/registration.proto\x1a\x15segue/v1/tunnel.proto\"\xdc\x02\n\rTunnelMessage\x12 \n\x05offer\x18\x01 \x01(\x0b\x32\x0f.segue.v1.OfferH\x00\x12\"\n\x06\x63\x61ncel\x18\x02 \x01(\x0b\x32\x10.segue.v1.CancelH\x00\x12+\n\x0boffer_reply\x18\x03 \x01(\x0b\x32\x14.segue.v1.OfferReplyH\x00\x12 \n\x05\x64\x65lta\x18\x04 \x01(\x0b\x32\x0f.segue.v1.DeltaH\x00\x12\"\n\x06result\x18\x05 \x01(\x0b\x32\x10.segue.v1.ResultH\x00\x12(\n\theartbeat\x18\x06 \x01(\x0b\x32\x13.segue.v1.HeartbeatH\x00\x12\x35\n\x10snapshot_request\x18\x07 \x01(\x0b\x32\x19.segue.v1.SnapshotRequestH\x00\x12&\n\x05\x65lect\x18\x08 \x01(\x0b\x32\x15.segue.v1.ElectTunnelH\x00\x42\t\n\x07message\"\xd2\x01\n\x05Offer\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12,\n\x07request\x18\x03 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12&\n\tcandidate\x18\x05 \x01(\x0b\x32\x13.segue.v1.Candidate\x12#\n\x05\x63hain\x18\x06 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\"C\n\x06\x43\x61ncel\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"\xb0\x01\n\nOfferReply\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\x12\'\n\x06reason\x18\x04 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x1c\n\x04load\x18\x06 \x01(\x0b\x32\x0e.segue.v1.Load\"k\n\x04Load\x12\x10\n\x08queue_ms\x18\x01 \x01(\x02\x12\x0e\n\x06\x61\x63tive\x18\x02 \x01(\r\x12\x10\n\x08\x64\x65\x63oding\x18\x03 \x01(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\r\x12\x1e\n\x05pages\x18\x05 \x01(\x0b\x32\x0f.segue.v1.Pages\"~\n\x05Pages\x12\r\n\x05total\x18\x01 \x01(\r\x12\x0c\n\x04\x66ree\x18\x02 \x01(\r\x12\x10\n\x08reserved\x18\x03 \x01(\r\x12\x0f\n\x07loading\x18\x04 \x01(\r\x12\x10\n\x08resident\x18\x05 \x01(\r\x12\x10\n\x08\x65victing\x18\x06 \x01(\r\x12\x11\n\tevictable\x18\x07 \x01(\r\"\x83\x02\n\x05\x44\x65lta\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\r\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12)\n\x08logprobs\x18\x05 \x03(\x0b\x32\x17.segue.v1.TokenLogprobs\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x31\n\x0fprompt_logprobs\x18\x08 \x01(\x0b\x32\x18.segue.v1.PromptLogprobs\"\x80\x02\n\x06Result\x12*\n\nassignment\x18\x01 \x01(\x0b\x32\x16.segue.v1.AssignmentId\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12&\n\x06status\x18\x03 \x01(\x0e\x32\x16.segue.v1.ResultStatus\x12-\n\rfinish_reason\x18\x04 \x01(\x0e\x32\x16.segue.v1.FinishReason\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\x07 \x01(\x0b\x32\x11.segue.v1.Timings\x12\x11\n\theartbeat\x18\x08 \x01(\x04\"|\n\x08Resident\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x1c\n\x04tier\x18\x03 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x13\n\x0b\x66ingerprint\x18\x04 \x01(\t\x12\x12\n\narrival_ms\x18\x05 \x01(\x02\x12\x0e\n\x06groups\x18\x06 \x03(\t\"2\n\x04Gone\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x1c\n\x04tier\x18\x02 \x01(\x0e\x32\x0e.segue.v1.Tier\"9\n\x0bPrefillCost\x12\x14\n\x0cup_to_tokens\x18\x01 \x01(\r\x12\x14\n\x0cms_per_token\x18\x02 \x01(\x02\",\n\nDecodeCost\x12\r\n\x05lanes\x18\x01 \x01(\r\x12\x0f\n\x07step_ms\x18\x02 \x01(\x02\"m\n\x08TierCost\x12\x1c\n\x04tier\x18\x01 \x01(\x0e\x32\x0e.segue.v1.Tier\x12\x12\n\nlatency_ms\x18\x02 \x01(\x02\x12\x14\n\x0c\x62ytes_per_ms\x18\x03 \x01(\x02\x12\x19\n\x11\x62reak_even_tokens\x18\x04 \x01(\r\"\xd4\x03\n\tHeartbeat\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04node\x18\x05 \x01(\t\x12\x10\n\x08\x64raining\x18\x06 \x01(\x08\x12\x1c\n\x04load\x18\x07 \x01(\x0b\x32\x0e.segue.v1.Load\x12\r\n\x05lanes\x18\x08 \x01(\r\x12\x13\n\x0bpage_tokens\x18\t \x01(\r\x12\x13\n\x0bmax_context\x18\n \x01(\r\x12\x0e\n\x06models\x18\x0b \x03(\t\x12&\n\x07prefill\x18\x0c \x03(\x0b\x32\x15.segue.v1.PrefillCost\x12$\n\x06\x64\x65\x63ode\x18\r \x03(\x0b\x32\x14.segue.v1.DecodeCost\x12!\n\x05tiers\x18\x0e \x03(\x0b\x32\x12.segue.v1.TierCost\x12$\n\x08resident\x18\x0f \x03(\x0b\x32\x12.segue.v1.Resident\x12\x1c\n\x04gone\x18\x10 \x03(\x0b\x32\x0e.segue.v1.Gone\x12\x10\n\x08snapshot\x18\x11 \x01(\x08\x12\x17\n\x0f\x62ytes_per_token\x18\x12 \x01(\r\x12\x1e\n\x16max_num_batched_tokens\x18\x13 \x01(\r\"\x11\n\x0fSnapshotRequest\"\x1b\n\x0b\x45lectTunnel\x12\x0c\n\x04term\x18\x01 \x01(\x04\"\x90\x01\n\x15WorkerGenerateRequest\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x1b.segue.v1.GenerationRequest\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12#\n\x05\x63hain\x18\x03 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\"\x91\x01\n\x16WorkerGenerateResponse\x12(\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x0b\x32\x14.segue.v1.OfferReplyH\x00\x12 \n\x05\x64\x65lta\x18\x02 \x01(\x0b\x32\x0f.segue.v1.DeltaH\x00\x12\"\n\x06result\x18\x03 \x01(\x0b\x32\x10.segue.v1.ResultH\x00\x42\x07\n\x05\x65vent\"\x11\n\x0f\x44\x65scribeRequest\"\x8c\x03\n\x10\x44\x65scribeResponse\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Model\x12(\n\x0bobservation\x18\x03 \x01(\x0b\x32\x13.segue.v1.Heartbeat\x12\x34\n\x05pages\x18\x04 \x03(\x0b\x32%.segue.v1.DescribeResponse.PagesEntry\x12\x12\n\ndisk_bytes\x18\x05 \x01(\x04\x12\x16\n\x0e\x64isk_cap_bytes\x18\x06 \x01(\x04\x12\x1b\n\x13\x63heckpoints_pending\x18\x07 \x01(\r\x12\x1c\n\x14\x63heckpoints_deferred\x18\x08 \x01(\x04\x12+\n\x0b\x61ssignments\x18\t \x03(\x0b\x32\x16.segue.v1.AssignmentId\x1a=\n\nPagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Pages:\x02\x38\x01\" \n\x0c\x44rainRequest\x12\x10\n\x08grace_ms\x18\x01 \x01(\r\"F\n\rDrainResponse\x12\r\n\x05\x63lean\x18\x01 \x01(\x08\x12\x11\n\tcancelled\x18\x02 \x01(\r\x12\x13\n\x0bunpublished\x18\x03 \x01(\r\"\x97\x01\n\x11\x46\x65tchChunkRequest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0c\n\x04hash\x18\x04 \x01(\t\x12\r\n\x05group\x18\x05 \x01(\t\x12\x12\n\ncontent_id\x18\x06 \x01(\t\x12\x0e\n\x06offset\x18\x07 \x01(\x04\x12\x0e\n\x06length\x18\x08 \x01(\x04\"@\n\x12\x46\x65tchChunkResponse\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x03 \x01(\x04\x32\xd1\x02\n\x06Worker\x12.\n\x06\x41ttach\x12\x0f.segue.v1.Frame\x1a\x0f.segue.v1.Frame(\x01\x30\x01\x12O\n\x08Generate\x12\x1f.segue.v1.WorkerGenerateRequest\x1a .segue.v1.WorkerGenerateResponse0\x01\x12\x41\n\x08\x44\x65scribe\x12\x19.segue.v1.DescribeRequest\x1a\x1a.segue.v1.DescribeResponse\x12\x38\n\x05\x44rain\x12\x16.segue.v1.DrainRequest\x1a\x17.segue.v1.DrainResponse\x12I\n\nFetchChunk\x12\x1b.segue.v1.FetchChunkRequest\x1a\x1c.segue.v1.FetchChunkResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,56 +37,56 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_DESCRIBERESPONSE_PAGESENTRY']._loaded_options = None
   _globals['_DESCRIBERESPONSE_PAGESENTRY']._serialized_options = b'8\001'
-  _globals['_TUNNELMESSAGE']._serialized_start=106
-  _globals['_TUNNELMESSAGE']._serialized_end=454
-  _globals['_OFFER']._serialized_start=457
-  _globals['_OFFER']._serialized_end=667
-  _globals['_CANCEL']._serialized_start=669
-  _globals['_CANCEL']._serialized_end=736
-  _globals['_OFFERREPLY']._serialized_start=739
-  _globals['_OFFERREPLY']._serialized_end=915
-  _globals['_LOAD']._serialized_start=917
-  _globals['_LOAD']._serialized_end=1024
-  _globals['_PAGES']._serialized_start=1026
-  _globals['_PAGES']._serialized_end=1152
-  _globals['_DELTA']._serialized_start=1155
-  _globals['_DELTA']._serialized_end=1414
-  _globals['_RESULT']._serialized_start=1417
-  _globals['_RESULT']._serialized_end=1673
-  _globals['_RESIDENT']._serialized_start=1675
-  _globals['_RESIDENT']._serialized_end=1799
-  _globals['_GONE']._serialized_start=1801
-  _globals['_GONE']._serialized_end=1851
-  _globals['_PREFILLCOST']._serialized_start=1853
-  _globals['_PREFILLCOST']._serialized_end=1910
-  _globals['_DECODECOST']._serialized_start=1912
-  _globals['_DECODECOST']._serialized_end=1956
-  _globals['_TIERCOST']._serialized_start=1958
-  _globals['_TIERCOST']._serialized_end=2067
-  _globals['_HEARTBEAT']._serialized_start=2070
-  _globals['_HEARTBEAT']._serialized_end=2538
-  _globals['_SNAPSHOTREQUEST']._serialized_start=2540
-  _globals['_SNAPSHOTREQUEST']._serialized_end=2557
-  _globals['_ELECTTUNNEL']._serialized_start=2559
-  _globals['_ELECTTUNNEL']._serialized_end=2586
-  _globals['_WORKERGENERATEREQUEST']._serialized_start=2589
-  _globals['_WORKERGENERATEREQUEST']._serialized_end=2733
-  _globals['_WORKERGENERATERESPONSE']._serialized_start=2736
-  _globals['_WORKERGENERATERESPONSE']._serialized_end=2881
-  _globals['_DESCRIBEREQUEST']._serialized_start=2883
-  _globals['_DESCRIBEREQUEST']._serialized_end=2900
-  _globals['_DESCRIBERESPONSE']._serialized_start=2903
-  _globals['_DESCRIBERESPONSE']._serialized_end=3299
-  _globals['_DESCRIBERESPONSE_PAGESENTRY']._serialized_start=3238
-  _globals['_DESCRIBERESPONSE_PAGESENTRY']._serialized_end=3299
-  _globals['_DRAINREQUEST']._serialized_start=3301
-  _globals['_DRAINREQUEST']._serialized_end=3333
-  _globals['_DRAINRESPONSE']._serialized_start=3335
-  _globals['_DRAINRESPONSE']._serialized_end=3405
-  _globals['_FETCHCHUNKREQUEST']._serialized_start=3408
-  _globals['_FETCHCHUNKREQUEST']._serialized_end=3559
-  _globals['_FETCHCHUNKRESPONSE']._serialized_start=3561
-  _globals['_FETCHCHUNKRESPONSE']._serialized_end=3625
-  _globals['_WORKER']._serialized_start=3628
-  _globals['_WORKER']._serialized_end=3965
+  _globals['_TUNNELMESSAGE']._serialized_start=134
+  _globals['_TUNNELMESSAGE']._serialized_end=482
+  _globals['_OFFER']._serialized_start=485
+  _globals['_OFFER']._serialized_end=695
+  _globals['_CANCEL']._serialized_start=697
+  _globals['_CANCEL']._serialized_end=764
+  _globals['_OFFERREPLY']._serialized_start=767
+  _globals['_OFFERREPLY']._serialized_end=943
+  _globals['_LOAD']._serialized_start=945
+  _globals['_LOAD']._serialized_end=1052
+  _globals['_PAGES']._serialized_start=1054
+  _globals['_PAGES']._serialized_end=1180
+  _globals['_DELTA']._serialized_start=1183
+  _globals['_DELTA']._serialized_end=1442
+  _globals['_RESULT']._serialized_start=1445
+  _globals['_RESULT']._serialized_end=1701
+  _globals['_RESIDENT']._serialized_start=1703
+  _globals['_RESIDENT']._serialized_end=1827
+  _globals['_GONE']._serialized_start=1829
+  _globals['_GONE']._serialized_end=1879
+  _globals['_PREFILLCOST']._serialized_start=1881
+  _globals['_PREFILLCOST']._serialized_end=1938
+  _globals['_DECODECOST']._serialized_start=1940
+  _globals['_DECODECOST']._serialized_end=1984
+  _globals['_TIERCOST']._serialized_start=1986
+  _globals['_TIERCOST']._serialized_end=2095
+  _globals['_HEARTBEAT']._serialized_start=2098
+  _globals['_HEARTBEAT']._serialized_end=2566
+  _globals['_SNAPSHOTREQUEST']._serialized_start=2568
+  _globals['_SNAPSHOTREQUEST']._serialized_end=2585
+  _globals['_ELECTTUNNEL']._serialized_start=2587
+  _globals['_ELECTTUNNEL']._serialized_end=2614
+  _globals['_WORKERGENERATEREQUEST']._serialized_start=2617
+  _globals['_WORKERGENERATEREQUEST']._serialized_end=2761
+  _globals['_WORKERGENERATERESPONSE']._serialized_start=2764
+  _globals['_WORKERGENERATERESPONSE']._serialized_end=2909
+  _globals['_DESCRIBEREQUEST']._serialized_start=2911
+  _globals['_DESCRIBEREQUEST']._serialized_end=2928
+  _globals['_DESCRIBERESPONSE']._serialized_start=2931
+  _globals['_DESCRIBERESPONSE']._serialized_end=3327
+  _globals['_DESCRIBERESPONSE_PAGESENTRY']._serialized_start=3266
+  _globals['_DESCRIBERESPONSE_PAGESENTRY']._serialized_end=3327
+  _globals['_DRAINREQUEST']._serialized_start=3329
+  _globals['_DRAINREQUEST']._serialized_end=3361
+  _globals['_DRAINRESPONSE']._serialized_start=3363
+  _globals['_DRAINRESPONSE']._serialized_end=3433
+  _globals['_FETCHCHUNKREQUEST']._serialized_start=3436
+  _globals['_FETCHCHUNKREQUEST']._serialized_end=3587
+  _globals['_FETCHCHUNKRESPONSE']._serialized_start=3589
+  _globals['_FETCHCHUNKRESPONSE']._serialized_end=3653
+  _globals['_WORKER']._serialized_start=3656
+  _globals['_WORKER']._serialized_end=3993
 # @@protoc_insertion_point(module_scope)

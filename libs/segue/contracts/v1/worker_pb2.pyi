@@ -1,5 +1,6 @@
-from segue.contracts.v1 import catalog_pb2 as _catalog_pb2
+from segue.contracts.v1 import chunks_pb2 as _chunks_pb2
 from segue.contracts.v1 import common_pb2 as _common_pb2
+from segue.contracts.v1 import registration_pb2 as _registration_pb2
 from segue.contracts.v1 import tunnel_pb2 as _tunnel_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -42,8 +43,8 @@ class Offer(_message.Message):
     request: _common_pb2.GenerationRequest
     fingerprint: str
     candidate: _common_pb2.Candidate
-    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.ChunkEntry]
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.ChunkEntry, _Mapping]]] = ...) -> None: ...
+    chain: _containers.RepeatedCompositeFieldContainer[_chunks_pb2.ChunkEntry]
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")
@@ -253,9 +254,9 @@ class WorkerGenerateRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     fingerprint: str
-    chain: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.ChunkEntry]
+    chain: _containers.RepeatedCompositeFieldContainer[_chunks_pb2.ChunkEntry]
     attempt: int
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., chain: _Optional[_Iterable[_Union[_catalog_pb2.ChunkEntry, _Mapping]]] = ..., attempt: _Optional[int] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., attempt: _Optional[int] = ...) -> None: ...
 
 class WorkerGenerateResponse(_message.Message):
     __slots__ = ("accepted", "delta", "result")
@@ -289,8 +290,8 @@ class DescribeResponse(_message.Message):
     CHECKPOINTS_PENDING_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINTS_DEFERRED_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
-    endpoint: _catalog_pb2.Endpoint
-    models: _containers.RepeatedCompositeFieldContainer[_catalog_pb2.Model]
+    endpoint: _registration_pb2.Endpoint
+    models: _containers.RepeatedCompositeFieldContainer[_registration_pb2.Model]
     observation: Heartbeat
     pages: _containers.MessageMap[str, Pages]
     disk_bytes: int
@@ -298,7 +299,7 @@ class DescribeResponse(_message.Message):
     checkpoints_pending: int
     checkpoints_deferred: int
     assignments: _containers.RepeatedCompositeFieldContainer[_common_pb2.AssignmentId]
-    def __init__(self, endpoint: _Optional[_Union[_catalog_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_catalog_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., checkpoints_deferred: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
+    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_registration_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., checkpoints_deferred: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("grace_ms",)

@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar
 
 from google.protobuf.message import Message
 
-from segue.contracts.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
+from segue.contracts.v1 import chunks_pb2, common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller import catalog_facts, protocol
 from segue.controller.errors import EncodingError, LocalOnlyError
 
@@ -59,13 +59,13 @@ PROTOS: dict[type, type[Message]] = {
     protocol.CompletedDelivery: router_pb2.CompletedDelivery,
     protocol.ErrorDelivery: router_pb2.ErrorDelivery,
     protocol.CancelledDelivery: router_pb2.CancelledDelivery,
-    catalog_facts.LayerGroup: catalog_pb2.LayerGroup,
-    catalog_facts.Model: catalog_pb2.Model,
-    catalog_facts.Endpoint: catalog_pb2.Endpoint,
-    catalog_facts.Receipt: catalog_pb2.Receipt,
-    catalog_facts.Replica: catalog_pb2.Replica,
-    catalog_facts.Chunk: catalog_pb2.Chunk,
-    catalog_facts.ChunkEntry: catalog_pb2.ChunkEntry,
+    catalog_facts.LayerGroup: registration_pb2.LayerGroup,
+    catalog_facts.Model: registration_pb2.Model,
+    catalog_facts.Endpoint: registration_pb2.Endpoint,
+    catalog_facts.Receipt: chunks_pb2.Receipt,
+    catalog_facts.Replica: chunks_pb2.Replica,
+    catalog_facts.Chunk: chunks_pb2.Chunk,
+    catalog_facts.ChunkEntry: chunks_pb2.ChunkEntry,
 }
 
 _Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map"]

@@ -11,8 +11,14 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import (
+    catalog_pb2_grpc,
+    chunks_pb2,
+    decisions_pb2,
+    maintenance_pb2,
+    registration_pb2,
+    responses_pb2,
+)
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.errors import CatalogUnavailableError
@@ -60,132 +66,160 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
 
     # Workers and models
 
-    async def Register(self, request: pb.RegisterRequest, context: Any) -> pb.RegisterResponse:
+    async def Register(
+        self, request: registration_pb2.RegisterRequest, context: Any
+    ) -> registration_pb2.RegisterResponse:
         with rpc_scope(self.metrics, "Register"):
             return await self.workers.register(request)
 
-    async def KeepAlive(self, request: pb.KeepAliveRequest, context: Any) -> pb.KeepAliveResponse:
+    async def KeepAlive(
+        self, request: registration_pb2.KeepAliveRequest, context: Any
+    ) -> registration_pb2.KeepAliveResponse:
         with rpc_scope(self.metrics, "KeepAlive"):
             return await self.workers.keep_alive(request)
 
-    async def Deregister(self, request: pb.DeregisterRequest, context: Any) -> pb.DeregisterResponse:
+    async def Deregister(
+        self, request: registration_pb2.DeregisterRequest, context: Any
+    ) -> registration_pb2.DeregisterResponse:
         with rpc_scope(self.metrics, "Deregister"):
             return await self.workers.deregister(request)
 
-    async def WatchEndpoints(self, request: pb.WatchEndpointsRequest, context: Any) -> AsyncIterator[pb.EndpointMap]:
+    async def WatchEndpoints(
+        self, request: registration_pb2.WatchEndpointsRequest, context: Any
+    ) -> AsyncIterator[registration_pb2.EndpointMap]:
         with rpc_scope(self.metrics, "WatchEndpoints"), self.metrics.endpoint_watchers.track_inprogress():
             async with aclosing(self.endpoint_watcher.subscribe()) as maps:
                 async for endpoint_map in maps:
                     yield endpoint_map
             raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
-    async def ResolveName(self, request: pb.ResolveNameRequest, context: Any) -> pb.ResolveNameResponse:
+    async def ResolveName(
+        self, request: registration_pb2.ResolveNameRequest, context: Any
+    ) -> registration_pb2.ResolveNameResponse:
         with rpc_scope(self.metrics, "ResolveName"):
             return await self.models.resolve_name(request.name)
 
-    async def SetName(self, request: pb.SetNameRequest, context: Any) -> pb.SetNameResponse:
+    async def SetName(self, request: registration_pb2.SetNameRequest, context: Any) -> registration_pb2.SetNameResponse:
         with rpc_scope(self.metrics, "SetName"):
             return await self.models.set_name(request)
 
-    async def ListModels(self, request: pb.ListModelsRequest, context: Any) -> pb.ListModelsResponse:
+    async def ListModels(
+        self, request: registration_pb2.ListModelsRequest, context: Any
+    ) -> registration_pb2.ListModelsResponse:
         with rpc_scope(self.metrics, "ListModels"):
             return await self.models.list_models()
 
     # Chunks
 
-    async def Lookup(self, request: pb.LookupRequest, context: Any) -> pb.LookupResponse:
+    async def Lookup(self, request: chunks_pb2.LookupRequest, context: Any) -> chunks_pb2.LookupResponse:
         with rpc_scope(self.metrics, "Lookup"):
             response = await self.lookup.longest_prefix(request)
             if request.verify_objects:
                 await self.publisher.omit_lost_receipts(response)
             return response
 
-    async def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
+    async def Publish(self, request: chunks_pb2.PublishRequest, context: Any) -> chunks_pb2.PublishResponse:
         with rpc_scope(self.metrics, "Publish"):
             return await self.publisher.publish(request)
 
-    async def ListChunks(self, request: pb.ListChunksRequest, context: Any) -> pb.ListChunksResponse:
+    async def ListChunks(self, request: chunks_pb2.ListChunksRequest, context: Any) -> chunks_pb2.ListChunksResponse:
         with rpc_scope(self.metrics, "ListChunks"):
             return await list_chunks(self.etcd, self.keys, request)
 
     # Copies on SSD volumes
 
-    async def SetReplica(self, request: pb.SetReplicaRequest, context: Any) -> pb.SetReplicaResponse:
+    async def SetReplica(self, request: chunks_pb2.SetReplicaRequest, context: Any) -> chunks_pb2.SetReplicaResponse:
         with rpc_scope(self.metrics, "SetReplica"):
             response = await set_replicas(self.etcd, self.keys, request.updates)
             self.metrics.unknown_replicas.inc(len(response.unknown))
             return response
 
-    async def SetDemands(self, request: pb.SetDemandsRequest, context: Any) -> pb.SetDemandsResponse:
+    async def SetDemands(self, request: chunks_pb2.SetDemandsRequest, context: Any) -> chunks_pb2.SetDemandsResponse:
         with rpc_scope(self.metrics, "SetDemands"):
             return await self.demands.set(request)
 
-    async def RemoveDemands(self, request: pb.RemoveDemandsRequest, context: Any) -> pb.RemoveDemandsResponse:
+    async def RemoveDemands(
+        self, request: chunks_pb2.RemoveDemandsRequest, context: Any
+    ) -> chunks_pb2.RemoveDemandsResponse:
         with rpc_scope(self.metrics, "RemoveDemands"):
             return await self.demands.remove(request)
 
-    async def ListDemands(self, request: pb.ListDemandsRequest, context: Any) -> pb.ListDemandsResponse:
+    async def ListDemands(self, request: chunks_pb2.ListDemandsRequest, context: Any) -> chunks_pb2.ListDemandsResponse:
         with rpc_scope(self.metrics, "ListDemands"):
             return await self.demands.list_page(request)
 
-    async def WatchDemands(self, request: pb.WatchDemandsRequest, context: Any) -> AsyncIterator[pb.DemandMap]:
+    async def WatchDemands(
+        self, request: chunks_pb2.WatchDemandsRequest, context: Any
+    ) -> AsyncIterator[chunks_pb2.DemandMap]:
         with rpc_scope(self.metrics, "WatchDemands"):
             async with aclosing(self.demand_watcher.subscribe(request.volume_id)) as maps:
                 async for demand_map in maps:
                     yield demand_map
             raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
-    async def ConfirmRemovals(self, request: pb.ConfirmRemovalsRequest, context: Any) -> pb.ConfirmRemovalsResponse:
+    async def ConfirmRemovals(
+        self, request: chunks_pb2.ConfirmRemovalsRequest, context: Any
+    ) -> chunks_pb2.ConfirmRemovalsResponse:
         with rpc_scope(self.metrics, "ConfirmRemovals"):
             return await self.demands.confirm_removals(request)
 
     # Retention and maintenance
 
-    async def Pin(self, request: pb.PinRequest, context: Any) -> pb.PinResponse:
+    async def Pin(self, request: chunks_pb2.PinRequest, context: Any) -> chunks_pb2.PinResponse:
         with rpc_scope(self.metrics, "Pin"):
             return await self.pins.pin(request)
 
-    async def Unpin(self, request: pb.UnpinRequest, context: Any) -> pb.UnpinResponse:
+    async def Unpin(self, request: chunks_pb2.UnpinRequest, context: Any) -> chunks_pb2.UnpinResponse:
         with rpc_scope(self.metrics, "Unpin"):
             return await self.pins.unpin(request)
 
-    async def ListPins(self, request: pb.ListPinsRequest, context: Any) -> pb.ListPinsResponse:
+    async def ListPins(self, request: chunks_pb2.ListPinsRequest, context: Any) -> chunks_pb2.ListPinsResponse:
         with rpc_scope(self.metrics, "ListPins"):
             return await self.pins.list_page(request)
 
-    async def RecordUse(self, request: pb.RecordUseRequest, context: Any) -> pb.RecordUseResponse:
+    async def RecordUse(self, request: chunks_pb2.RecordUseRequest, context: Any) -> chunks_pb2.RecordUseResponse:
         with rpc_scope(self.metrics, "RecordUse"):
             return await self.usage.record(request)
 
-    async def SetRetention(self, request: pb.SetRetentionRequest, context: Any) -> pb.SetRetentionResponse:
+    async def SetRetention(
+        self, request: maintenance_pb2.SetRetentionRequest, context: Any
+    ) -> maintenance_pb2.SetRetentionResponse:
         with rpc_scope(self.metrics, "SetRetention"):
             return await self.retentions.set(request)
 
-    async def ListRetentions(self, request: pb.ListRetentionsRequest, context: Any) -> pb.ListRetentionsResponse:
+    async def ListRetentions(
+        self, request: maintenance_pb2.ListRetentionsRequest, context: Any
+    ) -> maintenance_pb2.ListRetentionsResponse:
         with rpc_scope(self.metrics, "ListRetentions"):
             return await self.retentions.list_all()
 
     async def CollectGarbage(
-        self, request: pb.CollectGarbageRequest, context: Any
-    ) -> AsyncIterator[pb.CollectGarbageResponse]:
+        self, request: maintenance_pb2.CollectGarbageRequest, context: Any
+    ) -> AsyncIterator[maintenance_pb2.CollectGarbageResponse]:
         with rpc_scope(self.metrics, "CollectGarbage"):
             async with aclosing(self.collector.collect(request)) as messages:
                 async for message in messages:
                     yield message
 
-    async def Purge(self, request: pb.PurgeRequest, context: Any) -> AsyncIterator[pb.PurgeResponse]:
+    async def Purge(
+        self, request: maintenance_pb2.PurgeRequest, context: Any
+    ) -> AsyncIterator[maintenance_pb2.PurgeResponse]:
         with rpc_scope(self.metrics, "Purge"):
             async with aclosing(self.collector.purge(request)) as messages:
                 async for message in messages:
                     yield message
 
-    async def Repair(self, request: pb.RepairRequest, context: Any) -> AsyncIterator[pb.RepairResponse]:
+    async def Repair(
+        self, request: maintenance_pb2.RepairRequest, context: Any
+    ) -> AsyncIterator[maintenance_pb2.RepairResponse]:
         with rpc_scope(self.metrics, "Repair"):
             async with aclosing(self.collector.repair(request)) as messages:
                 async for message in messages:
                     yield message
 
-    async def Rebuild(self, request: pb.RebuildRequest, context: Any) -> AsyncIterator[pb.RebuildResponse]:
+    async def Rebuild(
+        self, request: maintenance_pb2.RebuildRequest, context: Any
+    ) -> AsyncIterator[maintenance_pb2.RebuildResponse]:
         with rpc_scope(self.metrics, "Rebuild"):
             async with aclosing(Rebuild(self.etcd, self.keys, self.store, self.publisher, request).run()) as messages:
                 async for message in messages:
@@ -193,28 +227,40 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
 
     # Routing decisions
 
-    async def AppendDecisions(self, request: pb.AppendDecisionsRequest, context: Any) -> pb.AppendDecisionsResponse:
+    async def AppendDecisions(
+        self, request: decisions_pb2.AppendDecisionsRequest, context: Any
+    ) -> decisions_pb2.AppendDecisionsResponse:
         with rpc_scope(self.metrics, "AppendDecisions"):
             return await self.decisions.append(request.records)
 
-    async def ListDecisions(self, request: pb.ListDecisionsRequest, context: Any) -> pb.ListDecisionsResponse:
+    async def ListDecisions(
+        self, request: decisions_pb2.ListDecisionsRequest, context: Any
+    ) -> decisions_pb2.ListDecisionsResponse:
         with rpc_scope(self.metrics, "ListDecisions"):
             return await self.decisions.list_page(request)
 
-    async def GetDecision(self, request: pb.GetDecisionRequest, context: Any) -> pb.GetDecisionResponse:
+    async def GetDecision(
+        self, request: decisions_pb2.GetDecisionRequest, context: Any
+    ) -> decisions_pb2.GetDecisionResponse:
         with rpc_scope(self.metrics, "GetDecision"):
             return await self.decisions.get(request.request_id)
 
     # Stored responses
 
-    async def PutResponse(self, request: pb.PutResponseRequest, context: Any) -> pb.PutResponseResponse:
+    async def PutResponse(
+        self, request: responses_pb2.PutResponseRequest, context: Any
+    ) -> responses_pb2.PutResponseResponse:
         with rpc_scope(self.metrics, "PutResponse"):
             return await self.responses.put(request)
 
-    async def GetResponse(self, request: pb.GetResponseRequest, context: Any) -> pb.GetResponseResponse:
+    async def GetResponse(
+        self, request: responses_pb2.GetResponseRequest, context: Any
+    ) -> responses_pb2.GetResponseResponse:
         with rpc_scope(self.metrics, "GetResponse"):
             return await self.responses.get(request)
 
-    async def DeleteResponse(self, request: pb.DeleteResponseRequest, context: Any) -> pb.DeleteResponseResponse:
+    async def DeleteResponse(
+        self, request: responses_pb2.DeleteResponseRequest, context: Any
+    ) -> responses_pb2.DeleteResponseResponse:
         with rpc_scope(self.metrics, "DeleteResponse"):
             return await self.responses.delete(request)

@@ -15,7 +15,7 @@ from typing import TypedDict
 from blake3 import blake3
 from google.protobuf.json_format import MessageToDict, Parse
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, UnknownDecisionError
@@ -64,7 +64,7 @@ class DecisionLog:
         self._metrics = metrics
         self._now_ms = now_ms
 
-    async def append(self, records: Sequence[pb.DecisionRecord]) -> pb.AppendDecisionsResponse:
+    async def append(self, records: Sequence[decisions_pb2.DecisionRecord]) -> decisions_pb2.AppendDecisionsResponse:
         """Store the records as one batch."""
         if not records:
             raise InvalidRequestError("records", 0, "expected at least one record")
@@ -80,9 +80,9 @@ class DecisionLog:
         object_key = batch_object_key(self._keys, index_key)
         await self._store.put(object_key, body)
         result = await self._etcd.transact(success=[Put(index_key, encode_json(summary))])
-        return pb.AppendDecisionsResponse(key=object_key, size=len(body), revision=result.revision)
+        return decisions_pb2.AppendDecisionsResponse(key=object_key, size=len(body), revision=result.revision)
 
-    async def list_page(self, query: pb.ListDecisionsRequest) -> pb.ListDecisionsResponse:
+    async def list_page(self, query: decisions_pb2.ListDecisionsRequest) -> decisions_pb2.ListDecisionsResponse:
         """Return one page of matching records, newest first.
 
         A page token has the form `<day>/<batch>:<n>` and continues in that batch after its first `n` matches.
@@ -99,7 +99,7 @@ class DecisionLog:
         result = await self._etcd.read([GetRange(prefix, end, _BATCHES_PER_PAGE, descending=True)])
         (entries,) = result.reads
 
-        response = pb.ListDecisionsResponse(revision=result.revision)
+        response = decisions_pb2.ListDecisionsResponse(revision=result.revision)
         async for entry, records in self._search_lazily(entries, query, page_size):
             batch = entry.key.removeprefix(prefix).decode()
             offset = int(resume_offset) if batch == resume_batch else 0
@@ -112,7 +112,7 @@ class DecisionLog:
             response.next_page_token = ""
         return response
 
-    async def get(self, request_id: str) -> pb.GetDecisionResponse:
+    async def get(self, request_id: str) -> decisions_pb2.GetDecisionResponse:
         """Return all decisions of one request, oldest first.
 
         Raises:
@@ -120,8 +120,8 @@ class DecisionLog:
         """
         if not request_id:
             raise InvalidRequestError("request_id", request_id, "expected a request id")
-        query = pb.ListDecisionsRequest(request_id=request_id)
-        records: list[pb.DecisionRecord] = []
+        query = decisions_pb2.ListDecisionsRequest(request_id=request_id)
+        records: list[decisions_pb2.DecisionRecord] = []
         revision = 0
         async for entries in self._etcd.scan(self._keys.decisions):
             for matches in await gather(self._search_batch(entry, query) for entry in entries):
@@ -130,11 +130,11 @@ class DecisionLog:
         if not records:
             raise UnknownDecisionError(request_id)
         records.sort(key=lambda record: (record.decided_ms, record.plan_id))
-        return pb.GetDecisionResponse(records=records, revision=revision)
+        return decisions_pb2.GetDecisionResponse(records=records, revision=revision)
 
     async def _search_lazily(
-        self, entries: Sequence[KeyValue], query: pb.ListDecisionsRequest, page_size: int
-    ) -> AsyncIterator[tuple[KeyValue, list[pb.DecisionRecord]]]:
+        self, entries: Sequence[KeyValue], query: decisions_pb2.ListDecisionsRequest, page_size: int
+    ) -> AsyncIterator[tuple[KeyValue, list[decisions_pb2.DecisionRecord]]]:
         """Yield each batch with its matches. Parsing is slow, so only about a page of records is read ahead."""
         group: list[KeyValue] = []
         group_records = 0
@@ -147,7 +147,9 @@ class DecisionLog:
                     yield found
                 group, group_records = [], 0
 
-    async def _search_batch(self, entry: KeyValue, query: pb.ListDecisionsRequest) -> list[pb.DecisionRecord]:
+    async def _search_batch(
+        self, entry: KeyValue, query: decisions_pb2.ListDecisionsRequest
+    ) -> list[decisions_pb2.DecisionRecord]:
         """Return a batch's matching records, oldest first. An unreadable batch is logged and skipped."""
         summary: BatchSummary = json.loads(entry.value)
         if not batch_may_match(summary, query):
@@ -159,11 +161,13 @@ class DecisionLog:
             log.error("decision batch is missing or corrupt", key=object_key)
             return []
         # The batch may have been written by a release with other fields.
-        records = (Parse(line, pb.DecisionRecord(), ignore_unknown_fields=True) for line in body.splitlines())
+        records = (
+            Parse(line, decisions_pb2.DecisionRecord(), ignore_unknown_fields=True) for line in body.splitlines()
+        )
         return [record for record in records if record_matches(record, query)]
 
 
-def encode_batch(records: Sequence[pb.DecisionRecord]) -> tuple[bytes, BatchSummary]:
+def encode_batch(records: Sequence[decisions_pb2.DecisionRecord]) -> tuple[bytes, BatchSummary]:
     """Return the object and the summary for a batch. Neither depends on the order of the records."""
     ordered = sorted(records, key=lambda record: (record.decided_ms, record.request_id, record.plan_id))
     body = b"".join(encode_json(MessageToDict(record, preserving_proto_field_name=True)) + b"\n" for record in ordered)
@@ -182,7 +186,7 @@ def encode_batch(records: Sequence[pb.DecisionRecord]) -> tuple[bytes, BatchSumm
     )
 
 
-def batch_may_match(summary: BatchSummary, query: pb.ListDecisionsRequest) -> bool:
+def batch_may_match(summary: BatchSummary, query: decisions_pb2.ListDecisionsRequest) -> bool:
     """Return `False` only if no record in the batch can match the query."""
     return (
         (not query.request_id or _request_hash(query.request_id) in summary["requests"])
@@ -195,7 +199,7 @@ def batch_may_match(summary: BatchSummary, query: pb.ListDecisionsRequest) -> bo
     )
 
 
-def record_matches(record: pb.DecisionRecord, query: pb.ListDecisionsRequest) -> bool:
+def record_matches(record: decisions_pb2.DecisionRecord, query: decisions_pb2.ListDecisionsRequest) -> bool:
     """Return whether the record passes every filter that is set."""
     return (
         (not query.request_id or record.request_id == query.request_id)
@@ -223,7 +227,7 @@ def sortable_day(day: int) -> str:
     return f"{day:08d}"
 
 
-def _check_record(record: pb.DecisionRecord) -> None:
+def _check_record(record: decisions_pb2.DecisionRecord) -> None:
     candidates = len(record.ranked)
     if not record.request_id:
         raise InvalidRequestError("request_id", record.request_id, "expected a request id in every record")
@@ -236,7 +240,7 @@ def _check_record(record: pb.DecisionRecord) -> None:
             raise InvalidRequestError("choice", attempt.choice, f"expected an index into {candidates} candidates")
 
 
-def _attempted_workers(record: pb.DecisionRecord) -> set[str]:
+def _attempted_workers(record: decisions_pb2.DecisionRecord) -> set[str]:
     workers = {record.ranked[attempt.choice].worker for attempt in record.attempts}
     if record.worker:
         workers.add(record.worker)

@@ -13,7 +13,7 @@ import math
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import Get, KeyValue, Put
@@ -38,7 +38,7 @@ class Demands:
         self._etcd = etcd
         self._keys = keys
 
-    async def set(self, request: pb.SetDemandsRequest) -> pb.SetDemandsResponse:
+    async def set(self, request: chunks_pb2.SetDemandsRequest) -> chunks_pb2.SetDemandsResponse:
         """Write demands for published chunks under one new lease, which also renews existing demands."""
         check_at_most("demands", len(request.demands), MAX_ITEMS_PER_CALL)
         check_at_most("ttl_ms", request.ttl_ms, MAX_TTL_MS)
@@ -57,14 +57,14 @@ class Demands:
             if result is None or not result.written:
                 with suppress(EtcdError):
                     await self._etcd.revoke_lease(lease)
-        return pb.SetDemandsResponse(ttl_ms=ttl_s * 1_000, unknown=result.unknown, revision=result.revision)
+        return chunks_pb2.SetDemandsResponse(ttl_ms=ttl_s * 1_000, unknown=result.unknown, revision=result.revision)
 
-    async def remove(self, request: pb.RemoveDemandsRequest) -> pb.RemoveDemandsResponse:
+    async def remove(self, request: chunks_pb2.RemoveDemandsRequest) -> chunks_pb2.RemoveDemandsResponse:
         check_at_most("demands", len(request.demands), MAX_ITEMS_PER_CALL)
         removed, revision = await delete_keys(self._etcd, [self._checked_key(demand) for demand in request.demands])
-        return pb.RemoveDemandsResponse(removed=removed, revision=revision)
+        return chunks_pb2.RemoveDemandsResponse(removed=removed, revision=revision)
 
-    async def list_page(self, request: pb.ListDemandsRequest) -> pb.ListDemandsResponse:
+    async def list_page(self, request: chunks_pb2.ListDemandsRequest) -> chunks_pb2.ListDemandsResponse:
         if request.volume_id:
             check_volume_id(request.volume_id)
         keys = self._keys
@@ -74,9 +74,9 @@ class Demands:
         demands = [_decode_demand(keys, kv) for kv in page.kvs]
         if request.volume_id:
             demands = [demand for demand in demands if demand.volume_id == request.volume_id]
-        return pb.ListDemandsResponse(demands=demands, next_page_token=page.next_token, revision=page.revision)
+        return chunks_pb2.ListDemandsResponse(demands=demands, next_page_token=page.next_token, revision=page.revision)
 
-    async def confirm_removals(self, request: pb.ConfirmRemovalsRequest) -> pb.ConfirmRemovalsResponse:
+    async def confirm_removals(self, request: chunks_pb2.ConfirmRemovalsRequest) -> chunks_pb2.ConfirmRemovalsResponse:
         """Delete the removals that a volume has carried out."""
         check_volume_id(request.volume_id)
         check_at_most("chunks", len(request.chunks), MAX_ITEMS_PER_CALL)
@@ -84,9 +84,9 @@ class Demands:
             check_chunk_id(chunk.fingerprint, chunk.hash)
         removals = [self._keys.removal(request.volume_id, chunk.fingerprint, chunk.hash) for chunk in request.chunks]
         _, revision = await delete_keys(self._etcd, removals)
-        return pb.ConfirmRemovalsResponse(revision=revision)
+        return chunks_pb2.ConfirmRemovalsResponse(revision=revision)
 
-    def _checked_key(self, demand: pb.Demand | pb.DemandId) -> bytes:
+    def _checked_key(self, demand: chunks_pb2.Demand | chunks_pb2.DemandId) -> bytes:
         check_chunk_id(demand.fingerprint, demand.hash)
         check_volume_id(demand.volume_id)
         return self._keys.demand(demand.fingerprint, demand.hash, demand.volume_id)
@@ -155,7 +155,7 @@ class DemandWatcher:
         async with self._changed:
             self._changed.notify_all()
 
-    async def subscribe(self, volume_id: str) -> AsyncGenerator[pb.DemandMap]:
+    async def subscribe(self, volume_id: str) -> AsyncGenerator[chunks_pb2.DemandMap]:
         """Yield a volume's current map and then the latest after each change, until `close` is called.
 
         Raises:
@@ -187,11 +187,11 @@ class DemandWatcher:
         async with self._changed:
             await self._changed.wait_for(lambda: self._closed or self._versions.get(volume_id, 0) != version)
 
-    async def _build_map(self, volume_id: str) -> pb.DemandMap:
+    async def _build_map(self, volume_id: str) -> chunks_pb2.DemandMap:
         oldest_first = sorted(self._demands.by_volume.get(volume_id, {}).values(), key=lambda kv: kv.create_revision)
         demands = [_decode_demand(self._keys, kv) for kv in oldest_first]
         demands.sort(key=lambda demand: -demand.priority)
-        demand_map = pb.DemandMap(demands=demands[:MAX_DEMANDS_PER_MAP])
+        demand_map = chunks_pb2.DemandMap(demands=demands[:MAX_DEMANDS_PER_MAP])
         if demands:
             with suppress(EtcdError):  # The chunk records are optional, because the worker can look them up.
                 await self._attach_chunks(demand_map.demands)
@@ -201,7 +201,7 @@ class DemandWatcher:
             demand_map.removals.add(fingerprint=fingerprint, owner=removals[key].value.decode(), hash=chunk_hash)
         return demand_map
 
-    async def _attach_chunks(self, demands: Sequence[pb.Demand]) -> None:
+    async def _attach_chunks(self, demands: Sequence[chunks_pb2.Demand]) -> None:
         result = await self._etcd.read([Get(self._keys.chunk(demand.fingerprint, demand.hash)) for demand in demands])
         for demand, kvs in zip(demands, result.reads, strict=True):
             if kvs:
@@ -227,10 +227,10 @@ class DemandWatcher:
             self._changed.notify_all()
 
 
-def _decode_demand(keys: Keys, kv: KeyValue) -> pb.Demand:
+def _decode_demand(keys: Keys, kv: KeyValue) -> chunks_pb2.Demand:
     _, fingerprint, chunk_hash, volume_id = keys.split(kv.key)
     fields = json.loads(kv.value)
-    return pb.Demand(
+    return chunks_pb2.Demand(
         fingerprint=fingerprint,
         hash=chunk_hash,
         volume_id=volume_id,

@@ -13,7 +13,7 @@ from contextlib import aclosing
 
 from blake3 import blake3
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import KeyValue
@@ -29,8 +29,8 @@ class EndpointWatcher:
         self._etcd = etcd
         self._keys = keys
         self._metrics = metrics
-        self._endpoints: dict[bytes, pb.Endpoint] = {}
-        self._map: pb.EndpointMap | None = None
+        self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}
+        self._map: registration_pb2.EndpointMap | None = None
         self._volumes: frozenset[str] = frozenset()
         self._changed = asyncio.Condition()
         self._closed = False
@@ -69,7 +69,7 @@ class EndpointWatcher:
         async with self._changed:
             self._changed.notify_all()
 
-    async def current(self) -> pb.EndpointMap:
+    async def current(self) -> registration_pb2.EndpointMap:
         """Return the latest map.
 
         Raises:
@@ -84,14 +84,14 @@ class EndpointWatcher:
             raise EtcdUnavailableError(self._etcd.endpoint, "shutting down")
         return self._map
 
-    async def subscribe(self) -> AsyncGenerator[pb.EndpointMap]:
+    async def subscribe(self) -> AsyncGenerator[registration_pb2.EndpointMap]:
         """Yield the current map and then the latest after each change, until `close` is called."""
-        latest: pb.EndpointMap | None = await self.current()
+        latest: registration_pb2.EndpointMap | None = await self.current()
         while latest is not None:
             yield latest
             latest = await self._wait_for_change(latest)
 
-    async def _wait_for_change(self, previous: pb.EndpointMap) -> pb.EndpointMap | None:
+    async def _wait_for_change(self, previous: registration_pb2.EndpointMap) -> registration_pb2.EndpointMap | None:
         async with self._changed:
             await self._changed.wait_for(lambda: self._closed or self._map is not previous)
         return None if self._closed else self._map
@@ -101,12 +101,12 @@ class EndpointWatcher:
             if kv is None:
                 self._endpoints.pop(key, None)
             elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
-                self._endpoints[key] = pb.Endpoint.FromString(kv.value)
+                self._endpoints[key] = registration_pb2.Endpoint.FromString(kv.value)
         endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
         digest = map_hash(endpoints)
         if self._map is not None and self._map.hash == digest:
             return
-        self._map = pb.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
+        self._map = registration_pb2.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
         self._volumes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
         async with self._changed:
             self._changed.notify_all()
@@ -115,7 +115,7 @@ class EndpointWatcher:
         return 0.0 if self._disconnected_at is None else time.monotonic() - self._disconnected_at
 
 
-def map_hash(endpoints: list[pb.Endpoint]) -> str:
+def map_hash(endpoints: list[registration_pb2.Endpoint]) -> str:
     """Return the hex BLAKE3 hash of the serialized endpoints, each prefixed with its length."""
     hasher = blake3()
     for endpoint in endpoints:

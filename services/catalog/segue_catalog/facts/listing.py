@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Get, GetPrefix, Read
 from segue_catalog.facts.access import read_page
@@ -17,18 +17,20 @@ from segue_catalog.parallel import batched
 MAX_CHUNKS_PER_PAGE = 500
 
 
-async def list_chunks(etcd: EtcdClient, keys: Keys, request: pb.ListChunksRequest) -> pb.ListChunksResponse:
+async def list_chunks(
+    etcd: EtcdClient, keys: Keys, request: chunks_pb2.ListChunksRequest
+) -> chunks_pb2.ListChunksResponse:
     """Return one page of chunks. Filters are applied after paging, so even an empty page may not be the last."""
     check_filters(request.fingerprint, request.owner, request.hash_prefix)
     prefix = keys.records("chunks", request.fingerprint)
     if request.fingerprint:
         prefix += request.hash_prefix.encode()
     page = await read_page(etcd, keys, prefix, request.page_token, request.page_size, MAX_CHUNKS_PER_PAGE)
-    response = pb.ListChunksResponse(next_page_token=page.next_token, revision=page.revision)
+    response = chunks_pb2.ListChunksResponse(next_page_token=page.next_token, revision=page.revision)
     for kv in page.kvs:
         _, fingerprint, chunk_hash = keys.split(kv.key)
         if chunk_hash.startswith(request.hash_prefix):
-            chunk = pb.Chunk.FromString(kv.value)
+            chunk = chunks_pb2.Chunk.FromString(kv.value)
             if not request.owner or chunk.owner == request.owner:
                 response.chunks.add(fingerprint=fingerprint, chunk=chunk)
     if response.chunks:
@@ -36,7 +38,7 @@ async def list_chunks(etcd: EtcdClient, keys: Keys, request: pb.ListChunksReques
     return response
 
 
-async def _add_details(etcd: EtcdClient, keys: Keys, chunks: Sequence[pb.ListedChunk]) -> None:
+async def _add_details(etcd: EtcdClient, keys: Keys, chunks: Sequence[chunks_pb2.ListedChunk]) -> None:
     reads: list[Read] = []
     for listed in chunks:
         chunk_id = (listed.fingerprint, listed.chunk.hash)

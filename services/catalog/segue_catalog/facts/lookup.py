@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from segue.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import pack_tokens
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError
 from segue_catalog.etcd.client import EtcdClient
@@ -49,7 +49,7 @@ class PrefixLookup:
         self._metrics = metrics
         self._claimed_volumes = claimed_volumes
 
-    async def longest_prefix(self, request: pb.LookupRequest) -> pb.LookupResponse:
+    async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
         keys, fingerprint, start = self._keys, request.fingerprint, request.start
         parent = _checked_parent(request)
@@ -60,7 +60,7 @@ class PrefixLookup:
         except IdentityError as error:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
-        chunks: list[pb.Chunk] = []
+        chunks: list[chunks_pb2.Chunk] = []
         revisions: list[int] = []
         batch_size, gap = _FIRST_READ_CHUNKS, False
         while not gap and (nodes := list(islice(chain, batch_size))):
@@ -85,7 +85,7 @@ class PrefixLookup:
         stored_tails = result.reads[: len(tails)]
         replicas = dict(zip(hashes, result.reads[len(tails) :], strict=True))
 
-        response = pb.LookupResponse(revision=min(revisions))
+        response = chunks_pb2.LookupResponse(revision=min(revisions))
         for chunk in chunks:
             self._fill_entry(response.entries.add(), chunk, replicas[chunk.hash])
         for tail, kvs in zip(reversed(tails), reversed(stored_tails), strict=True):  # The longest comes first.
@@ -97,11 +97,11 @@ class PrefixLookup:
 
     def _verified_chunk(
         self, expected: Node, kvs: Sequence[KeyValue], tokens: NDArray[np.uint32], start: int
-    ) -> pb.Chunk | None:
+    ) -> chunks_pb2.Chunk | None:
         """Return the stored chunk if it exists and matches `tokens`, which begin at position `start`."""
         if not kvs:
             return None
-        chunk = pb.Chunk.FromString(kvs[0].value)
+        chunk = chunks_pb2.Chunk.FromString(kvs[0].value)
         digest = hashlib.sha256(tokens[expected.start - start : expected.end - start].tobytes()).hexdigest()
         recorded = (chunk.hash, chunk.parent, chunk.start, chunk.end, chunk.tail, chunk.tokens_sha256)
         if recorded != (expected.hash, expected.parent, expected.start, expected.end, expected.is_tail, digest):
@@ -110,14 +110,16 @@ class PrefixLookup:
             return None
         return chunk
 
-    def _fill_entry(self, entry: pb.ChunkEntry, chunk: pb.Chunk, replica_kvs: Sequence[KeyValue]) -> None:
+    def _fill_entry(
+        self, entry: chunks_pb2.ChunkEntry, chunk: chunks_pb2.Chunk, replica_kvs: Sequence[KeyValue]
+    ) -> None:
         entry.chunk.CopyFrom(chunk)
         for replica in decode_replicas(replica_kvs):
-            if replica.state == pb.REPLICA_STATE_READY and replica.volume_id in self._claimed_volumes():
+            if replica.state == chunks_pb2.REPLICA_STATE_READY and replica.volume_id in self._claimed_volumes():
                 entry.replicas.append(replica)
 
 
-def _checked_parent(request: pb.LookupRequest) -> str:
+def _checked_parent(request: chunks_pb2.LookupRequest) -> str:
     """Validate the request and return the hash of the root or chunk that precedes its tokens.
 
     The existence of `after` is not checked, because a wrong value only leads to an empty result.

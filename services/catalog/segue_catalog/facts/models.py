@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from cachetools import LRUCache
 
 from segue.continuation.chain import CHUNK_TOKENS
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue_catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put
@@ -24,7 +24,7 @@ _IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "weights", "variant", "vocab_size
 _CACHED_MODELS = 1_024
 
 
-def check_model(model: pb.Model) -> None:
+def check_model(model: registration_pb2.Model) -> None:
     """Raise `InvalidRequestError` if the model cannot be registered."""
     check_hex("fingerprint", model.fingerprint)
     if model.chunk_tokens != CHUNK_TOKENS:
@@ -34,14 +34,14 @@ def check_model(model: pb.Model) -> None:
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
 
 
-def model_value(model: pb.Model, stored: KeyValue | None) -> bytes:
+def model_value(model: registration_pb2.Model, stored: KeyValue | None) -> bytes:
     """Return the etcd value that registers `model` in place of the stored one.
 
     Raises:
         ModelMismatchError: If an immutable field differs from the stored model.
     """
     if stored is not None:
-        registered = pb.Model.FromString(stored.value)
+        registered = registration_pb2.Model.FromString(stored.value)
         for field in _IMMUTABLE_FIELDS:
             if getattr(registered, field) != getattr(model, field):
                 raise ModelMismatchError(model.fingerprint, field)
@@ -66,9 +66,9 @@ class ModelRegistry:
         self._etcd = etcd
         self._keys = keys
         # Layer groups are immutable, so this cache needs no invalidation.
-        self._groups: LRUCache[str, Mapping[str, pb.LayerGroup]] = LRUCache(_CACHED_MODELS)
+        self._groups: LRUCache[str, Mapping[str, registration_pb2.LayerGroup]] = LRUCache(_CACHED_MODELS)
 
-    async def layer_groups(self, fingerprint: str) -> Mapping[str, pb.LayerGroup]:
+    async def layer_groups(self, fingerprint: str) -> Mapping[str, registration_pb2.LayerGroup]:
         """Return a model's layer groups by name.
 
         Raises:
@@ -78,10 +78,12 @@ class ModelRegistry:
             stored = await self._etcd.get(self._keys.model(fingerprint))
             if stored is None:
                 raise UnknownModelError([fingerprint])
-            self._groups[fingerprint] = {group.name: group for group in pb.Model.FromString(stored.value).groups}
+            self._groups[fingerprint] = {
+                group.name: group for group in registration_pb2.Model.FromString(stored.value).groups
+            }
         return self._groups[fingerprint]
 
-    async def resolve_name(self, name: str) -> pb.ResolveNameResponse:
+    async def resolve_name(self, name: str) -> registration_pb2.ResolveNameResponse:
         """Return the models behind a served name.
 
         Raises:
@@ -92,10 +94,10 @@ class ModelRegistry:
         if stored is None:
             raise UnknownNameError(name)
         result = await self._etcd.read([Get(self._keys.model(fingerprint)) for fingerprint in json.loads(stored.value)])
-        models = [pb.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
-        return pb.ResolveNameResponse(models=models, revision=result.revision)
+        models = [registration_pb2.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
+        return registration_pb2.ResolveNameResponse(models=models, revision=result.revision)
 
-    async def set_name(self, request: pb.SetNameRequest) -> pb.SetNameResponse:
+    async def set_name(self, request: registration_pb2.SetNameRequest) -> registration_pb2.SetNameResponse:
         """Replace the models behind a served name, or delete the name if the list is empty.
 
         Raises:
@@ -119,14 +121,14 @@ class ModelRegistry:
         if not result.succeeded:
             unknown = [fingerprint for fingerprint, kvs in zip(fingerprints, result.reads, strict=True) if not kvs]
             raise UnknownModelError(unknown)
-        return pb.SetNameResponse(revision=result.revision)
+        return registration_pb2.SetNameResponse(revision=result.revision)
 
-    async def list_models(self) -> pb.ListModelsResponse:
+    async def list_models(self) -> registration_pb2.ListModelsResponse:
         """Return all served names and models from one snapshot."""
         result = await self._etcd.read([GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
         names, models = result.reads
-        response = pb.ListModelsResponse(revision=result.revision)
+        response = registration_pb2.ListModelsResponse(revision=result.revision)
         for kv in names:
             response.names.add(name=kv.key.removeprefix(self._keys.names).decode(), fingerprints=json.loads(kv.value))
-        response.models.extend(pb.Model.FromString(kv.value) for kv in models)
+        response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response

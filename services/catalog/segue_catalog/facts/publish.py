@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import ObjectKey
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.service.logs import get_logger
 from segue_catalog.errors import (
@@ -84,7 +84,7 @@ class Publisher:
         self._metrics = metrics
         self._now_ms = now_ms
 
-    async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
+    async def publish(self, request: chunks_pb2.PublishRequest) -> chunks_pb2.PublishResponse:
         """Record the chunks. A rejected call writes nothing, unless a conflict forced it to start over midway.
 
         Raises:
@@ -112,7 +112,7 @@ class Publisher:
             log.error("chunk conflict: the record does not match the chunk being published", error=str(error))
             raise
 
-    async def omit_lost_receipts(self, response: pb.LookupResponse) -> None:
+    async def omit_lost_receipts(self, response: chunks_pb2.LookupResponse) -> None:
         """Remove the receipts of lost objects from a lookup result, so that the worker uploads them again."""
         chunks = [entry.chunk for entry in (*response.entries, response.tail)]
         lost = await _lost_keys(self._store, (receipt for chunk in chunks for receipt in chunk.receipts))
@@ -130,9 +130,9 @@ class _ChunkPlan:
         replicas: The copies to record on the publisher's volume.
     """
 
-    chunk: pb.Chunk
-    new_receipts: list[pb.Receipt] = field(default_factory=list)
-    replicas: list[pb.Replica] = field(default_factory=list)
+    chunk: chunks_pb2.Chunk
+    new_receipts: list[chunks_pb2.Receipt] = field(default_factory=list)
+    replicas: list[chunks_pb2.Replica] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -157,7 +157,7 @@ class _PublishCall:
         etcd: EtcdClient,
         keys: Keys,
         store: AsyncS3Client,
-        request: pb.PublishRequest,
+        request: chunks_pb2.PublishRequest,
         required_groups: frozenset[str],
         now_ms: Callable[[], int],
     ) -> None:
@@ -175,7 +175,7 @@ class _PublishCall:
         self._created: set[str] = set()
         self._verified_etags: dict[str, str] = {}  # By object key. It saves HEAD requests in later attempts.
 
-    async def attempt(self) -> pb.PublishResponse | None:
+    async def attempt(self) -> chunks_pb2.PublishResponse | None:
         """Read, plan, verify and write. Return `None` if a transaction conflicted with another write."""
         revision = await self._read_records()
         await self._verify_parent_objects()
@@ -192,7 +192,7 @@ class _PublishCall:
                 return None
             self._created |= transaction.created
             revision = result.revision
-        response = pb.PublishResponse(revision=revision)
+        response = chunks_pb2.PublishResponse(revision=revision)
         for chunk in self._chunks:
             receipts = plans[chunk.hash].chunk.receipts
             response.chunks.add(hash=chunk.hash, created=chunk.hash in self._created, receipts=receipts)
@@ -215,13 +215,13 @@ class _PublishCall:
         self._stored = result.by_key()
         return result.revision
 
-    def _stored_chunk(self, chunk_hash: str) -> pb.Chunk | None:
+    def _stored_chunk(self, chunk_hash: str) -> chunks_pb2.Chunk | None:
         stored = self._stored.get(self._keys.chunk(self._fingerprint, chunk_hash))
-        return pb.Chunk.FromString(stored.value) if stored else None
+        return chunks_pb2.Chunk.FromString(stored.value) if stored else None
 
     async def _verify_parent_objects(self) -> None:
         """Report a parent that lost a required object as missing, which makes the worker upload the chain again."""
-        needed: list[tuple[pb.Chunk, pb.Receipt]] = []
+        needed: list[tuple[chunks_pb2.Chunk, chunks_pb2.Receipt]] = []
         for child in self._chunks:
             if child.parent not in self._hashes and (parent := self._stored_chunk(child.parent)):
                 needed += [(child, receipt) for receipt in parent.receipts if receipt.group in self._required_groups]
@@ -255,7 +255,7 @@ class _PublishCall:
             self._merge(plans[requested.hash], requested)
         return plans
 
-    def _new_chunk(self, requested: pb.Chunk, plans: Mapping[str, _ChunkPlan]) -> pb.Chunk:
+    def _new_chunk(self, requested: chunks_pb2.Chunk, plans: Mapping[str, _ChunkPlan]) -> chunks_pb2.Chunk:
         """Check the parent of an unpublished chunk, and return the chunk's record without receipts."""
         # The parent of a first chunk is the tenant's root hash, which cannot be checked without the tenant's salt.
         if requested.start:
@@ -263,13 +263,13 @@ class _PublishCall:
             parent = parent_plan.chunk if parent_plan else self._stored_chunk(requested.parent)
             if parent is None or parent.tail or parent.end != requested.start:
                 raise MissingParentError(requested.hash, requested.parent, requested.start)
-        chunk = pb.Chunk()
+        chunk = chunks_pb2.Chunk()
         chunk.CopyFrom(requested)
         del chunk.receipts[:]
         chunk.created_ms = self._now_ms()
         return chunk
 
-    def _merge(self, plan: _ChunkPlan, requested: pb.Chunk) -> None:
+    def _merge(self, plan: _ChunkPlan, requested: chunks_pb2.Chunk) -> None:
         for name in _IDENTITY_FIELDS:
             if getattr(plan.chunk, name) != getattr(requested, name):
                 raise ChunkConflictError(requested.hash, name, getattr(plan.chunk, name), getattr(requested, name))
@@ -281,7 +281,9 @@ class _PublishCall:
                 plan.new_receipts.append(plan.chunk.receipts[-1])
             if self._volume_id:
                 plan.replicas.append(
-                    pb.Replica(group=receipt.group, state=pb.REPLICA_STATE_READY, content_id=receipt.content_id)
+                    chunks_pb2.Replica(
+                        group=receipt.group, state=chunks_pb2.REPLICA_STATE_READY, content_id=receipt.content_id
+                    )
                 )
         if missing := self._required_groups - groups:
             raise MissingGroupError(requested.hash, sorted(missing))
@@ -296,7 +298,7 @@ class _PublishCall:
                         raise BeingCollectedError(plan.chunk.hash, receipt.key)
                     self._verified_etags.pop(receipt.key, None)
 
-    async def _verify_object(self, chunk_hash: str, receipt: pb.Receipt) -> None:
+    async def _verify_object(self, chunk_hash: str, receipt: chunks_pb2.Receipt) -> None:
         """Check that the object exists with the stated size, and put the store's ETag into the receipt."""
         if receipt.key not in self._verified_etags:
             stat = await self._store.stat(receipt.key)
@@ -366,20 +368,20 @@ class _PublishCall:
         ]
 
 
-async def _lost_keys(store: AsyncS3Client, receipts: Iterable[pb.Receipt]) -> set[str]:
+async def _lost_keys(store: AsyncS3Client, receipts: Iterable[chunks_pb2.Receipt]) -> set[str]:
     """Return the keys of the objects that are missing or have the wrong size."""
     sizes = {receipt.key: receipt.size for receipt in receipts}
     stats = await gather(store.stat(key) for key in sizes)
     return {key for key, stat in zip(sizes, stats, strict=True) if stat is None or stat.size != sizes[key]}
 
 
-def _remove_receipts(chunk: pb.Chunk, object_keys: set[str]) -> None:
+def _remove_receipts(chunk: chunks_pb2.Chunk, object_keys: set[str]) -> None:
     for index in reversed(range(len(chunk.receipts))):
         if chunk.receipts[index].key in object_keys:
             del chunk.receipts[index]
 
 
-def _check_chunk(chunk: pb.Chunk) -> None:
+def _check_chunk(chunk: chunks_pb2.Chunk) -> None:
     check_hex("hash", chunk.hash)
     check_hex("parent", chunk.parent)
     check_hex("tokens_sha256", chunk.tokens_sha256)
@@ -395,7 +397,7 @@ def _check_chunk(chunk: pb.Chunk) -> None:
         raise InvalidRequestError("tail", chunk.tail, f"expected {not chunk.tail} for a chunk of {length} tokens")
 
 
-def _check_receipts(fingerprint: str, chunk: pb.Chunk, groups: Collection[str], bucket: str) -> None:
+def _check_receipts(fingerprint: str, chunk: chunks_pb2.Chunk, groups: Collection[str], bucket: str) -> None:
     names = [receipt.group for receipt in chunk.receipts]
     if not names or len(set(names)) != len(names):
         raise InvalidRequestError("receipts", names, "expected at least one receipt and at most one per group")

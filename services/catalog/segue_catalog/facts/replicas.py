@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.errors import InvalidRequestError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, KeyValue, Put
@@ -19,18 +19,18 @@ from segue_catalog.facts.validation import check_at_most, check_chunk_id, check_
 
 MAX_UPDATES = 1_000
 
-_STATES: dict[str, pb.ReplicaState] = {
-    "copying": pb.REPLICA_STATE_COPYING,
-    "ready": pb.REPLICA_STATE_READY,
-    "failed": pb.REPLICA_STATE_FAILED,
+_STATES: dict[str, chunks_pb2.ReplicaState] = {
+    "copying": chunks_pb2.REPLICA_STATE_COPYING,
+    "ready": chunks_pb2.REPLICA_STATE_READY,
+    "failed": chunks_pb2.REPLICA_STATE_FAILED,
 }
 _STATE_NAMES = {state: name for name, state in _STATES.items()}
 
 
-def decode_replicas(kvs: Iterable[KeyValue]) -> list[pb.Replica]:
+def decode_replicas(kvs: Iterable[KeyValue]) -> list[chunks_pb2.Replica]:
     """Decode a chunk's replica keys into one replica per volume and layer group."""
     return [
-        pb.Replica(
+        chunks_pb2.Replica(
             volume_id=last_part(kv.key), group=group, state=_STATES[fields["state"]], content_id=fields["content_id"]
         )
         for kv in kvs
@@ -38,11 +38,11 @@ def decode_replicas(kvs: Iterable[KeyValue]) -> list[pb.Replica]:
     ]
 
 
-def replica_write(key: bytes, stored: bytes | None, updates: Iterable[pb.Replica]) -> Put | Delete | None:
+def replica_write(key: bytes, stored: bytes | None, updates: Iterable[chunks_pb2.Replica]) -> Put | Delete | None:
     """Return the operation that applies `updates` to a stored replica value, or `None` if nothing changes."""
     groups = json.loads(stored) if stored else {}
     for update in updates:
-        if update.state == pb.REPLICA_STATE_REMOVED:
+        if update.state == chunks_pb2.REPLICA_STATE_REMOVED:
             groups.pop(update.group, None)
         else:
             groups[update.group] = {"content_id": update.content_id, "state": _STATE_NAMES[update.state]}
@@ -52,10 +52,12 @@ def replica_write(key: bytes, stored: bytes | None, updates: Iterable[pb.Replica
     return Delete(key) if value is None else Put(key, value)
 
 
-async def set_replicas(etcd: EtcdClient, keys: Keys, updates: Sequence[pb.ReplicaUpdate]) -> pb.SetReplicaResponse:
+async def set_replicas(
+    etcd: EtcdClient, keys: Keys, updates: Sequence[chunks_pb2.ReplicaUpdate]
+) -> chunks_pb2.SetReplicaResponse:
     """Apply replica updates. Unpublished chunks are skipped and reported, because no lookup could reach them."""
     check_at_most("updates", len(updates), MAX_UPDATES)
-    by_record: dict[ChunkRecord, list[pb.Replica]] = {}
+    by_record: dict[ChunkRecord, list[chunks_pb2.Replica]] = {}
     for update in updates:
         _check_update(update)
         key = keys.replica(update.fingerprint, update.hash, update.replica.volume_id)
@@ -63,10 +65,10 @@ async def set_replicas(etcd: EtcdClient, keys: Keys, updates: Sequence[pb.Replic
     result = await update_chunk_records(
         etcd, keys, by_record, lambda record, stored: replica_write(record.key, stored, by_record[record])
     )
-    return pb.SetReplicaResponse(unknown=result.unknown, revision=result.revision)
+    return chunks_pb2.SetReplicaResponse(unknown=result.unknown, revision=result.revision)
 
 
-def _check_update(update: pb.ReplicaUpdate) -> None:
+def _check_update(update: chunks_pb2.ReplicaUpdate) -> None:
     replica = update.replica
     check_chunk_id(update.fingerprint, update.hash)
     check_volume_id(replica.volume_id)
@@ -74,5 +76,5 @@ def _check_update(update: pb.ReplicaUpdate) -> None:
         raise InvalidRequestError("group", "", "expected the name of a layer group")
     if replica.state in _STATE_NAMES:
         check_hex("content_id", replica.content_id)
-    elif replica.state != pb.REPLICA_STATE_REMOVED:
+    elif replica.state != chunks_pb2.REPLICA_STATE_REMOVED:
         raise InvalidRequestError("state", replica.state, "expected copying, ready, failed or removed")

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 
 from cachetools import LRUCache
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, GetPrefix, KeyValue, Put
 from segue_catalog.facts.access import ChunkRecord, delete_keys, read_page, update_chunk_records
@@ -43,7 +43,7 @@ class Retentions:
         self._keys = keys
         self.default = default
 
-    async def set(self, request: pb.SetRetentionRequest) -> pb.SetRetentionResponse:
+    async def set(self, request: maintenance_pb2.SetRetentionRequest) -> maintenance_pb2.SetRetentionResponse:
         retention = request.retention
         check_owner(retention.owner)
         limits = RetentionLimits(
@@ -53,7 +53,7 @@ class Retentions:
         key = self._keys.retention(retention.owner)
         write = Delete(key) if request.reset else Put(key, encode_json(asdict(limits)))
         result = await self._etcd.transact(success=[write])
-        return pb.SetRetentionResponse(revision=result.revision)
+        return maintenance_pb2.SetRetentionResponse(revision=result.revision)
 
     async def read_overrides(self) -> tuple[dict[str, RetentionLimits], int]:
         """Return the overrides by owner id, and etcd's revision."""
@@ -61,11 +61,11 @@ class Retentions:
         overrides = {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) for kv in result.reads[0]}
         return overrides, result.revision
 
-    async def list_all(self) -> pb.ListRetentionsResponse:
+    async def list_all(self) -> maintenance_pb2.ListRetentionsResponse:
         overrides, revision = await self.read_overrides()
-        return pb.ListRetentionsResponse(
-            default_retention=pb.Retention(**asdict(self.default)),
-            owners=[pb.Retention(owner=owner, **asdict(limits)) for owner, limits in overrides.items()],
+        return maintenance_pb2.ListRetentionsResponse(
+            default_retention=maintenance_pb2.Retention(**asdict(self.default)),
+            owners=[maintenance_pb2.Retention(owner=owner, **asdict(limits)) for owner, limits in overrides.items()],
             revision=revision,
         )
 
@@ -78,7 +78,7 @@ class Pins:
         self._keys = keys
         self._now_ms = now_ms
 
-    async def pin(self, request: pb.PinRequest) -> pb.PinResponse:
+    async def pin(self, request: chunks_pb2.PinRequest) -> chunks_pb2.PinResponse:
         check_text("pinned_by", request.pinned_by, _MAX_PINNED_BY_BYTES)
         check_text("reason", request.reason, _MAX_REASON_BYTES)
         records = _checked_records(request.chunks, self._keys.pin, MAX_PINS_PER_CALL)
@@ -86,25 +86,25 @@ class Pins:
         result = await update_chunk_records(
             self._etcd, self._keys, records, lambda record, _stored: Put(record.key, value)
         )
-        return pb.PinResponse(unknown=result.unknown, revision=result.revision)
+        return chunks_pb2.PinResponse(unknown=result.unknown, revision=result.revision)
 
-    async def unpin(self, request: pb.UnpinRequest) -> pb.UnpinResponse:
+    async def unpin(self, request: chunks_pb2.UnpinRequest) -> chunks_pb2.UnpinResponse:
         records = _checked_records(request.chunks, self._keys.pin, MAX_PINS_PER_CALL)
         removed, revision = await delete_keys(self._etcd, [record.key for record in records])
-        return pb.UnpinResponse(removed=removed, revision=revision)
+        return chunks_pb2.UnpinResponse(removed=removed, revision=revision)
 
-    async def list_page(self, request: pb.ListPinsRequest) -> pb.ListPinsResponse:
+    async def list_page(self, request: chunks_pb2.ListPinsRequest) -> chunks_pb2.ListPinsResponse:
         check_filters(request.fingerprint)
         prefix = self._keys.records("pins", request.fingerprint)
         page = await read_page(self._etcd, self._keys, prefix, request.page_token, request.page_size, MAX_PINS_PER_CALL)
         pins = [decode_pin(self._keys, kv) for kv in page.kvs]
-        return pb.ListPinsResponse(pins=pins, next_page_token=page.next_token, revision=page.revision)
+        return chunks_pb2.ListPinsResponse(pins=pins, next_page_token=page.next_token, revision=page.revision)
 
 
-def decode_pin(keys: Keys, kv: KeyValue) -> pb.PinFact:
+def decode_pin(keys: Keys, kv: KeyValue) -> chunks_pb2.PinFact:
     _, fingerprint, chunk_hash = keys.split(kv.key)
     fields = json.loads(kv.value)
-    return pb.PinFact(
+    return chunks_pb2.PinFact(
         fingerprint=fingerprint,
         hash=chunk_hash,
         pinned_by=fields["who"],
@@ -150,7 +150,7 @@ class UsageRecorder:
         # This cache saves the read as well for chunks that are used repeatedly.
         self._recorded_day: LRUCache[bytes, int] = LRUCache(_CACHED_USES)
 
-    async def record(self, request: pb.RecordUseRequest) -> pb.RecordUseResponse:
+    async def record(self, request: chunks_pb2.RecordUseRequest) -> chunks_pb2.RecordUseResponse:
         today = day_of(self._now_ms())
         records = _checked_records(request.chunks, self._keys.use, MAX_USES_PER_CALL)
         pending = [record for record in records if self._recorded_day.get(record.key) != today]
@@ -164,11 +164,11 @@ class UsageRecorder:
         for record in pending:
             if record.hash not in unknown:
                 self._recorded_day[record.key] = today
-        return pb.RecordUseResponse(written=result.written, revision=result.revision)
+        return chunks_pb2.RecordUseResponse(written=result.written, revision=result.revision)
 
 
 def _checked_records(
-    chunks: Sequence[pb.ChunkId], build_key: Callable[[str, str], bytes], limit: int
+    chunks: Sequence[chunks_pb2.ChunkId], build_key: Callable[[str, str], bytes], limit: int
 ) -> list[ChunkRecord]:
     check_at_most("chunks", len(chunks), limit)
     for chunk in chunks:

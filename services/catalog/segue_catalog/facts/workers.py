@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient
@@ -38,7 +38,7 @@ class WorkerRegistry:
         self._lease_ttl_s = lease_ttl_s
         self._now_ms = now_ms
 
-    async def register(self, request: pb.RegisterRequest) -> pb.RegisterResponse:
+    async def register(self, request: registration_pb2.RegisterRequest) -> registration_pb2.RegisterResponse:
         """Write a worker's epoch, endpoint, models and served names in one transaction.
 
         Raises:
@@ -56,7 +56,9 @@ class WorkerRegistry:
                 await self._etcd.revoke_lease(lease)
             raise
 
-    async def _try_register(self, request: pb.RegisterRequest, lease: int, ttl_s: int) -> pb.RegisterResponse | None:
+    async def _try_register(
+        self, request: registration_pb2.RegisterRequest, lease: int, ttl_s: int
+    ) -> registration_pb2.RegisterResponse | None:
         keys, worker = self._keys, request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
         fingerprints_by_name: dict[str, list[str]] = {}
@@ -82,7 +84,7 @@ class WorkerRegistry:
         # Rewriting unchanged values would make workers of the same model conflict with each other.
         writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
 
-        endpoint = pb.Endpoint()
+        endpoint = registration_pb2.Endpoint()
         endpoint.CopyFrom(request.endpoint)
         endpoint.epoch = epoch
         endpoint.models[:] = fingerprints
@@ -95,9 +97,11 @@ class WorkerRegistry:
         result = await self._etcd.transact(compare=compare, success=writes)
         if not result.succeeded:
             return None
-        return pb.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000, revision=result.revision)
+        return registration_pb2.RegisterResponse(
+            epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000, revision=result.revision
+        )
 
-    async def keep_alive(self, request: pb.KeepAliveRequest) -> pb.KeepAliveResponse:
+    async def keep_alive(self, request: registration_pb2.KeepAliveRequest) -> registration_pb2.KeepAliveResponse:
         """Extend a worker's lease.
 
         A process that has been replaced gets a normal response, whose larger `latest_epoch` tells it to exit.
@@ -116,20 +120,26 @@ class WorkerRegistry:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
             if not endpoints or endpoints[0].lease != lease:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
-        return pb.KeepAliveResponse(ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, revision=result.revision)
+        return registration_pb2.KeepAliveResponse(
+            ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, revision=result.revision
+        )
 
-    async def deregister(self, request: pb.DeregisterRequest) -> pb.DeregisterResponse:
+    async def deregister(self, request: registration_pb2.DeregisterRequest) -> registration_pb2.DeregisterResponse:
         """Remove the worker's endpoint if it belongs to the caller's epoch."""
         _check_process(request.worker, request.epoch)
         key = self._keys.endpoint(request.worker)
 
-        async def try_deregister() -> pb.DeregisterResponse | None:
+        async def try_deregister() -> registration_pb2.DeregisterResponse | None:
             current = await self._etcd.read([Get(key)])
             stored = current.by_key().get(key)
-            if stored is None or pb.Endpoint.FromString(stored.value).epoch != request.epoch:
-                return pb.DeregisterResponse(removed=False, revision=current.revision)
+            if stored is None or registration_pb2.Endpoint.FromString(stored.value).epoch != request.epoch:
+                return registration_pb2.DeregisterResponse(removed=False, revision=current.revision)
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
-            return pb.DeregisterResponse(removed=True, revision=result.revision) if result.succeeded else None
+            return (
+                registration_pb2.DeregisterResponse(removed=True, revision=result.revision)
+                if result.succeeded
+                else None
+            )
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
 
@@ -140,7 +150,7 @@ def _check_process(worker: str, epoch: int) -> None:
         raise InvalidRequestError("epoch", epoch, "expected the epoch that Register returned")
 
 
-def _check_registration(request: pb.RegisterRequest) -> None:
+def _check_registration(request: registration_pb2.RegisterRequest) -> None:
     endpoint, models, names = request.endpoint, request.models, request.names
     check_worker_id(endpoint.worker)
     if not _is_address(endpoint.address):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.errors import CollectionInterruptedError
 from segue_catalog.etcd.errors import EtcdCompactedError
 from segue_catalog.etcd.transaction import (
@@ -66,7 +66,7 @@ async def snapshot_chunks(run: Run, fingerprint: str, owner: str = "") -> list[C
     chunks: dict[bytes, ChunkInfo] = {}
     async for raw_hash, kv in scan("chunks"):
         run.totals.chunks_examined += 1
-        chunk = pb.Chunk.FromString(kv.value)
+        chunk = chunks_pb2.Chunk.FromString(kv.value)
         if not owner or chunk.owner == owner:
             chunks[raw_hash] = ChunkInfo(
                 hash=raw_hash,
@@ -91,8 +91,8 @@ async def snapshot_chunks(run: Run, fingerprint: str, owner: str = "") -> list[C
 class _Removal:
     """The part of a transaction that removes one chunk."""
 
-    chunk: pb.Chunk
-    reason: pb.CollectReason
+    chunk: chunks_pb2.Chunk
+    reason: maintenance_pb2.CollectReason
     compare: list[Comparison]
     writes: list[Operation]
     volume_ids: list[str]
@@ -148,7 +148,7 @@ class ChunkRemover:
         removals: dict[bytes, _Removal] = {}
         for marked, (stored, garbage, replicas) in zip(batch, batched(result.reads, 3), strict=True):
             if stored and stored[0].mod_revision == marked.info.revision:
-                chunk = pb.Chunk.FromString(stored[0].value)
+                chunk = chunks_pb2.Chunk.FromString(stored[0].value)
                 garbage_record = garbage[0] if garbage else None
                 removals[marked.info.hash] = self._plan(marked, chunk, garbage_record, replicas, result.revision)
         return removals
@@ -156,7 +156,7 @@ class ChunkRemover:
     def _plan(
         self,
         marked: MarkedChunk,
-        chunk: pb.Chunk,
+        chunk: chunks_pb2.Chunk,
         garbage_record: KeyValue | None,
         replicas: Sequence[KeyValue],
         read_revision: int,
@@ -205,7 +205,9 @@ class ChunkRemover:
         run.totals.chunks_removed += 1
         run.totals.bytes_pending_delete += size
         run.report(
-            pb.Collected(reason=reason, fingerprint=self._fingerprint, hash=chunk.hash, owner=chunk.owner, bytes=size)
+            maintenance_pb2.Collected(
+                reason=reason, fingerprint=self._fingerprint, hash=chunk.hash, owner=chunk.owner, bytes=size
+            )
         )
         self.notified_volumes.update(removal.volume_ids)
         if run.dry_run:

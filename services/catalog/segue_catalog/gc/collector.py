@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager, nullcontext
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.service.errors import ServiceError
@@ -81,16 +81,20 @@ class Collector:
         self._now_ms = now_ms
         self._ownership = BucketOwnership(etcd, keys, store)
 
-    async def collect(self, request: pb.CollectGarbageRequest) -> AsyncGenerator[pb.CollectGarbageResponse]:
+    async def collect(
+        self, request: maintenance_pb2.CollectGarbageRequest
+    ) -> AsyncGenerator[maintenance_pb2.CollectGarbageResponse]:
         """Remove everything that has expired."""
         async with self._start_run(request.dry_run) as run:
             owns_bucket = await self._ownership.claim(dry_run=request.dry_run)
             for name, phase in self._phases(run, owns_bucket):
                 async for _ in phase:
-                    yield pb.CollectGarbageResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+                    yield maintenance_pb2.CollectGarbageResponse(
+                        phase=name, collected=run.take_reported(), totals=run.totals
+                    )
             revision = await self._etcd.revision()
         # The lock is released first, so that a client can start another job as soon as it sees `done`.
-        yield pb.CollectGarbageResponse(
+        yield maintenance_pb2.CollectGarbageResponse(
             collected=run.take_reported(),
             totals=run.totals,
             done=True,
@@ -122,7 +126,7 @@ class Collector:
             async for _ in ChunkRemover(run, fingerprint).remove(marked):
                 yield
 
-    async def purge(self, request: pb.PurgeRequest) -> AsyncGenerator[pb.PurgeResponse]:
+    async def purge(self, request: maintenance_pb2.PurgeRequest) -> AsyncGenerator[maintenance_pb2.PurgeResponse]:
         """Remove one owner's chunks, objects and responses regardless of their age and without a grace period."""
         owner, keep_pinned = request.owner, not request.include_pinned
         check_owner(owner)
@@ -136,20 +140,24 @@ class Collector:
                     kept += len(chunks) - len(marked)
                     remover = ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True)
                     async for _ in remover.remove(marked):
-                        yield pb.PurgeResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+                        yield maintenance_pb2.PurgeResponse(
+                            phase="chunks", collected=run.take_reported(), totals=run.totals
+                        )
                     notified_volumes |= remover.notified_volumes
                 async for _ in _purge_objects(run, owner):
-                    yield pb.PurgeResponse(phase="objects", collected=run.take_reported(), totals=run.totals)
+                    yield maintenance_pb2.PurgeResponse(
+                        phase="objects", collected=run.take_reported(), totals=run.totals
+                    )
                 if run.totals.chunks_removed == removed_before:
                     break
             async for _ in remove_responses(run, owner):
-                yield pb.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
+                yield maintenance_pb2.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
             revision = await self._etcd.revision()
-        yield pb.PurgeResponse(
+        yield maintenance_pb2.PurgeResponse(
             totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes), revision=revision
         )
 
-    async def repair(self, request: pb.RepairRequest) -> AsyncGenerator[pb.RepairResponse]:
+    async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
         """Remove chunks whose objects are missing, together with their descendants and pins.
 
         Raises:
@@ -163,7 +171,7 @@ class Collector:
             for fingerprint in fingerprints:
                 search = MissingObjectSearch(run, fingerprint, request.owner)
                 async for missing in search.scan():
-                    yield pb.RepairResponse(phase="objects", missing=missing, totals=run.totals)
+                    yield maintenance_pb2.RepairResponse(phase="objects", missing=missing, totals=run.totals)
                 lost = await search.confirm()
                 # A bucket that disappeared during the search would have answered "not found" for every object.
                 await self._require_ownership()
@@ -171,9 +179,11 @@ class Collector:
                 marked = await _mark_in_thread(run, chunks, expire_lost(lost), keep_pinned=False)
                 pinned += sum(chunk.info.pinned for chunk in marked)
                 async for _ in ChunkRemover(run, fingerprint, keep_pinned=False).remove(marked):
-                    yield pb.RepairResponse(phase="chunks", collected=run.take_reported(), totals=run.totals)
+                    yield maintenance_pb2.RepairResponse(
+                        phase="chunks", collected=run.take_reported(), totals=run.totals
+                    )
             revision = await self._etcd.revision()
-        yield pb.RepairResponse(totals=run.totals, done=True, pinned=pinned, revision=revision)
+        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned, revision=revision)
 
     async def _require_ownership(self) -> None:
         if not await self._ownership.is_verified():
@@ -214,7 +224,7 @@ async def collect_periodically(collector: Collector, interval_s: float) -> None:
         await asyncio.sleep(interval_s * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
         started = time.monotonic()
         try:
-            async with aclosing(collector.collect(pb.CollectGarbageRequest())) as messages:
+            async with aclosing(collector.collect(maintenance_pb2.CollectGarbageRequest())) as messages:
                 async for message in messages:
                     if message.done:
                         _log_result(message, time.monotonic() - started)
@@ -224,7 +234,7 @@ async def collect_periodically(collector: Collector, interval_s: float) -> None:
             log.warning("garbage collection failed", error=str(error), retry_within_s=interval_s * 1.5)
 
 
-def _log_result(result: pb.CollectGarbageResponse, seconds: float) -> None:
+def _log_result(result: maintenance_pb2.CollectGarbageResponse, seconds: float) -> None:
     if result.bucket_owner_mismatch:
         log.warning(OWNER_MISMATCH_WARNING)
     log.info(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.transaction import Delete, Get
 from segue_catalog.facts.decisions import (
     DECISIONS_PREFIX,
@@ -54,4 +54,4 @@ async def _delete_objects(run: Run, object_keys: Sequence[str]) -> None:
         run.reached(Step.DECISIONS_DELETED)
     run.totals.decisions_removed += len(object_keys)
     for key in object_keys:
-        run.report(pb.Collected(reason=pb.COLLECT_REASON_OLD_DECISIONS, key=key))
+        run.report(maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_OLD_DECISIONS, key=key))

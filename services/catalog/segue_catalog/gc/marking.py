@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.facts.retention import RetentionLimits
 
 # These reasons also expire all descendants, which would otherwise keep the chunk alive.
-_INHERITED_REASONS = frozenset({pb.COLLECT_REASON_AGE, pb.COLLECT_REASON_OBJECT_MISSING})
+_INHERITED_REASONS = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
 
 
 @dataclass(slots=True)
@@ -50,10 +50,10 @@ class MarkedChunk:
     """A chunk selected for removal."""
 
     info: ChunkInfo
-    reason: pb.CollectReason
+    reason: maintenance_pb2.CollectReason
 
 
-ExpiryRule = Callable[[ChunkInfo], "pb.CollectReason | None"]
+ExpiryRule = Callable[[ChunkInfo], "maintenance_pb2.CollectReason | None"]
 """Returns the reason why a chunk has expired, or `None` if it has not."""
 
 
@@ -62,14 +62,14 @@ def expire_by_retention(
 ) -> ExpiryRule:
     """Expire superseded tails and chunks past their owner's limits. `overrides` is keyed by owner id."""
 
-    def rule(chunk: ChunkInfo) -> pb.CollectReason | None:
+    def rule(chunk: ChunkInfo) -> maintenance_pb2.CollectReason | None:
         limits = overrides.get(chunk.owner, default)
         if limits.max_age_days and today - chunk.created_day >= limits.max_age_days:
-            return pb.COLLECT_REASON_AGE
+            return maintenance_pb2.COLLECT_REASON_AGE
         if chunk.hash in superseded:
-            return pb.COLLECT_REASON_SUPERSEDED
+            return maintenance_pb2.COLLECT_REASON_SUPERSEDED
         if limits.idle_days and today - max(chunk.created_day, chunk.last_use_day) >= limits.idle_days:
-            return pb.COLLECT_REASON_IDLE
+            return maintenance_pb2.COLLECT_REASON_IDLE
         return None
 
     return rule
@@ -77,18 +77,20 @@ def expire_by_retention(
 
 def expire_owner(owner: str) -> ExpiryRule:
     """Expire all chunks of one owner."""
-    return lambda chunk: pb.COLLECT_REASON_PURGED if chunk.owner == owner else None
+    return lambda chunk: maintenance_pb2.COLLECT_REASON_PURGED if chunk.owner == owner else None
 
 
 def expire_lost(lost: Mapping[bytes, int]) -> ExpiryRule:
     """Expire chunks with a missing object, given as {hash: revision}, unless they have been rewritten since."""
-    return lambda chunk: pb.COLLECT_REASON_OBJECT_MISSING if lost.get(chunk.hash) == chunk.revision else None
+    return lambda chunk: (
+        maintenance_pb2.COLLECT_REASON_OBJECT_MISSING if lost.get(chunk.hash) == chunk.revision else None
+    )
 
 
 def mark(chunks: Iterable[ChunkInfo], rule: ExpiryRule, *, keep_pinned: bool = True) -> list[MarkedChunk]:
     """Return the chunks to remove, children first, so that stopping midway leaves no chunk without its parent."""
     parents_first = sorted(chunks, key=lambda chunk: (chunk.start, chunk.hash))
-    expired: dict[bytes, pb.CollectReason] = {}
+    expired: dict[bytes, maintenance_pb2.CollectReason] = {}
     for chunk in parents_first:
         parent_reason = expired.get(chunk.parent) if chunk.start else None
         reason = parent_reason if parent_reason in _INHERITED_REASONS else rule(chunk)

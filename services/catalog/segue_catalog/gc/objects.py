@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, ObjectKey, parse_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.client import ListedObject, Upload
 from segue.s3.errors import StoreDeniedError
 from segue.service.logs import get_logger
@@ -66,7 +66,11 @@ async def _record_orphans_of_chunk(
         return
     if run.dry_run:
         for key, entry in orphans.items():
-            run.report_object(key, entry.size, pb.COLLECT_REASON_PURGED if purge else pb.COLLECT_REASON_ORPHANED)
+            run.report_object(
+                key,
+                entry.size,
+                maintenance_pb2.COLLECT_REASON_PURGED if purge else maintenance_pb2.COLLECT_REASON_ORPHANED,
+            )
         return
     compare = [Unchanged.since_read(key, stored.get(key)) for key in (garbage_key, chunk_key)]
     result = await run.write(compare, [garbage_write(garbage_key, garbage | orphans)])
@@ -94,7 +98,7 @@ async def delete_due_objects(run: Run, purged_owner: str = "") -> Phase:
 
 async def _sweep_record(run: Run, record: KeyValue, purged_owner: str) -> None:
     """Drop a record's expired tombstones. Flag its due objects as deleting, delete them and leave new tombstones."""
-    reason = pb.COLLECT_REASON_PURGED if purged_owner else pb.COLLECT_REASON_ORPHANED
+    reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_ORPHANED
     garbage = decode_garbage(record)
     expired = {key for key, entry in garbage.items() if entry.tombstone_expired(run.now_ms)}
     due: list[str] = []
@@ -140,7 +144,7 @@ async def _sweep_record(run: Run, record: KeyValue, purged_owner: str) -> None:
         run.reached(Step.DELETION_RECORDED)
 
 
-async def _delete_object(run: Run, key: str, size: int, reason: pb.CollectReason) -> None:
+async def _delete_object(run: Run, key: str, size: int, reason: maintenance_pb2.CollectReason) -> None:
     run.check_lock()
     await run.store.remove(key)
     run.report_object(key, size, reason)
@@ -173,8 +177,12 @@ async def _abort_if_stale(run: Run, upload: Upload) -> None:
         await run.store.abort(upload)
         run.reached(Step.UPLOAD_ABORTED)
     run.totals.uploads_aborted += 1
-    reason = pb.COLLECT_REASON_UNFINISHED_UPLOAD
-    run.report(pb.Collected(reason=reason, key=upload.key, fingerprint=key.fingerprint, owner=key.owner, hash=key.hash))
+    reason = maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD
+    run.report(
+        maintenance_pb2.Collected(
+            reason=reason, key=upload.key, fingerprint=key.fingerprint, owner=key.owner, hash=key.hash
+        )
+    )
 
 
 def _parse_chunk_key(run: Run, key: str) -> ObjectKey | None:
@@ -189,4 +197,4 @@ def _parse_chunk_key(run: Run, key: str) -> ObjectKey | None:
 def _referenced_objects(stored_chunk: KeyValue | None) -> set[str]:
     if stored_chunk is None:
         return set()
-    return {receipt.key for receipt in pb.Chunk.FromString(stored_chunk.value).receipts}
+    return {receipt.key for receipt in chunks_pb2.Chunk.FromString(stored_chunk.value).receipts}

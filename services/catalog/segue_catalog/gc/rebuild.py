@@ -20,7 +20,7 @@ from segue.continuation.errors import IdentityError, ObjectError, SwappedObjectE
 from segue.continuation.hashing import tokens_sha256
 from segue.continuation.keys import ObjectKey, key_prefix, parse_key
 from segue.continuation.object_format import TOKENS_TENSOR, header_size, read_header
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import ListedObject
 from segue.service.errors import ServiceError
@@ -60,17 +60,22 @@ class Rebuild:
     """One Rebuild call."""
 
     def __init__(
-        self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client, publisher: Publisher, request: pb.RebuildRequest
+        self,
+        etcd: EtcdClient,
+        keys: Keys,
+        store: AsyncS3Client,
+        publisher: Publisher,
+        request: maintenance_pb2.RebuildRequest,
     ) -> None:
         self._etcd = etcd
         self._keys = keys
         self._store = store
         self._publisher = publisher
         self._request = request
-        self._progress = pb.RebuildResponse()
-        self._chunks: dict[str, dict[str, pb.Chunk]] = {}  # By fingerprint and hash.
+        self._progress = maintenance_pb2.RebuildResponse()
+        self._chunks: dict[str, dict[str, chunks_pb2.Chunk]] = {}  # By fingerprint and hash.
 
-    async def run(self) -> AsyncGenerator[pb.RebuildResponse]:
+    async def run(self) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
         """Read and publish, and yield progress messages. A rebuild of all models also adopts the bucket."""
         request = self._request
         check_filters(request.fingerprint)
@@ -118,7 +123,7 @@ class Rebuild:
                 candidates.append((key, size))
         return candidates
 
-    async def _read_chunk(self, key: ObjectKey, size: int) -> pb.Chunk | None:
+    async def _read_chunk(self, key: ObjectKey, size: int) -> chunks_pb2.Chunk | None:
         """Return the chunk that an object describes, without receipts. Report a bad object and return `None`."""
         head = await self._store.read(key.text, 0, _HEADER_READ_BYTES)
         if head is None:
@@ -146,7 +151,7 @@ class Rebuild:
             self._reject(key.text, "token_mismatch", str(error))
             return None
         self._progress.read += 1
-        return pb.Chunk(
+        return chunks_pb2.Chunk(
             hash=metadata.hash,
             parent=metadata.parent,
             start=metadata.start,
@@ -156,7 +161,7 @@ class Rebuild:
             tail=metadata.is_tail,
         )
 
-    def _add_object(self, key: ObjectKey, size: int, described: pb.Chunk) -> None:
+    def _add_object(self, key: ObjectKey, size: int, described: chunks_pb2.Chunk) -> None:
         """Add the object's receipt to its chunk. If a layer group has several objects, the first one is used."""
         chunk = self._chunks.setdefault(key.fingerprint, {}).setdefault(key.hash, described)
         if (chunk.parent, chunk.start, chunk.owner) != (described.parent, described.start, described.owner):
@@ -165,14 +170,16 @@ class Rebuild:
             bucket = self._store.config.bucket
             chunk.receipts.add(group=key.group, bucket=bucket, key=key.text, size=size, content_id=key.content_id)
 
-    async def _publish(self, fingerprint: str, chunks: Sequence[pb.Chunk]) -> None:
+    async def _publish(self, fingerprint: str, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Publish a batch. If it is rejected, publish its chunks one by one to isolate the bad ones."""
         if self._request.dry_run:
             result = await self._etcd.read([Get(self._keys.chunk(fingerprint, chunk.hash)) for chunk in chunks])
             created = sum(not kvs for kvs in result.reads)
         else:
             try:
-                response = await self._publisher.publish(pb.PublishRequest(fingerprint=fingerprint, chunks=chunks))
+                response = await self._publisher.publish(
+                    chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=chunks)
+                )
             except tuple(_REJECTION_REASONS) as error:
                 if len(chunks) == 1:
                     self._reject(chunks[0].receipts[0].key, _REJECTION_REASONS[type(error)], str(error))
@@ -187,8 +194,8 @@ class Rebuild:
     def _reject(self, key: str, reason: str, detail: str) -> None:
         self._progress.unusable.add(key=key, reason=reason, detail=detail[:_MAX_DETAIL_CHARS])
 
-    def _take_progress(self) -> pb.RebuildResponse:
-        message = pb.RebuildResponse()
+    def _take_progress(self) -> maintenance_pb2.RebuildResponse:
+        message = maintenance_pb2.RebuildResponse()
         message.CopyFrom(self._progress)
         del self._progress.unusable[:]
         return message

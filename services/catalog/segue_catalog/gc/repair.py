@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.gc.run import Run
 from segue_catalog.parallel import batched, gather
 
@@ -36,13 +36,13 @@ class MissingObjectSearch:
         self._owner = owner
         self._suspects: list[_Reference] = []
 
-    async def scan(self) -> AsyncIterator[list[pb.MissingObject]]:
+    async def scan(self) -> AsyncIterator[list[maintenance_pb2.MissingObject]]:
         """Yield the missing objects of each page of chunk records."""
         run = self._run
         async for page in run.etcd.scan(run.keys.records("chunks", self._fingerprint)):
             references: list[_Reference] = []
             for kv in page:
-                chunk = pb.Chunk.FromString(kv.value)
+                chunk = chunks_pb2.Chunk.FromString(kv.value)
                 if not self._owner or chunk.owner == self._owner:
                     references += [
                         _Reference(chunk.hash, kv.mod_revision, receipt.group, receipt.key)
@@ -52,7 +52,9 @@ class MissingObjectSearch:
             missing = await self._filter_missing(references)
             self._suspects += missing
             yield [
-                pb.MissingObject(fingerprint=self._fingerprint, hash=item.chunk_hash, group=item.group, key=item.key)
+                maintenance_pb2.MissingObject(
+                    fingerprint=self._fingerprint, hash=item.chunk_hash, group=item.group, key=item.key
+                )
                 for item in missing
             ]
 

@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import parse_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.errors import CollectionInterruptedError
 from segue_catalog.etcd.client import EtcdClient
@@ -79,9 +79,9 @@ class Run:
     policy: GcPolicy
     lock: HeldLock | None
     now_ms: int
-    totals: pb.CollectTotals = field(default_factory=pb.CollectTotals)
+    totals: maintenance_pb2.CollectTotals = field(default_factory=maintenance_pb2.CollectTotals)
     dry_run_removed: set[tuple[str, str]] = field(default_factory=set)
-    _unreported: list[pb.Collected] = field(default_factory=list)
+    _unreported: list[maintenance_pb2.Collected] = field(default_factory=list)
 
     @property
     def dry_run(self) -> bool:
@@ -98,23 +98,23 @@ class Run:
     def reached(self, step: Step) -> None:
         """Mark a crash point. This does nothing unless a test replaces it."""
 
-    def report(self, item: pb.Collected) -> None:
+    def report(self, item: maintenance_pb2.Collected) -> None:
         """Queue a removed item for the next progress message."""
         self._unreported.append(item)
         if not self.dry_run:
             self.metrics.count_collected(item)
 
-    def report_object(self, key: str, size: int, reason: pb.CollectReason) -> None:
+    def report_object(self, key: str, size: int, reason: maintenance_pb2.CollectReason) -> None:
         """Count and report a deleted chunk object of `size` bytes."""
         self.totals.objects_removed += 1
         self.totals.bytes_removed += size
-        item = pb.Collected(reason=reason, key=key, bytes=size)
+        item = maintenance_pb2.Collected(reason=reason, key=key, bytes=size)
         with suppress(IdentityError):
             parsed = parse_key(key)
             item.fingerprint, item.owner, item.hash = parsed.fingerprint, parsed.owner, parsed.hash
         self.report(item)
 
-    def take_reported(self) -> list[pb.Collected]:
+    def take_reported(self) -> list[maintenance_pb2.Collected]:
         """Return the items reported since the previous call."""
         items, self._unreported = self._unreported, []
         return items

@@ -18,7 +18,7 @@ from segue.continuation.chain import node_hash, tails_after
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import parse_group_name
 from segue.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, object_format
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, registration_pb2
 from segue_catalog.etcd.transaction import Get
 from segue_catalog.gc.marking import ChunkInfo
 from segue_catalog.gc.run import Run
@@ -34,13 +34,13 @@ async def find_superseded_tails(run: Run, fingerprint: str, chunks: Sequence[Chu
     if not siblings:
         return set()
     stored_model = await run.etcd.get(run.keys.model(fingerprint))
-    groups = pb.Model.FromString(stored_model.value).groups if stored_model else ()
+    groups = registration_pb2.Model.FromString(stored_model.value).groups if stored_model else ()
     layers = {group.name: tuple(group.layers) for group in groups}
     superseded: set[bytes] = set()
     for batch in batched(siblings, _CONCURRENT_READS):
         run.check_lock()
         result = await run.etcd.read([Get(run.keys.chunk(fingerprint, raw_hash.hex())) for raw_hash in batch])
-        records = [pb.Chunk.FromString(kvs[0].value) for kvs in result.reads if kvs]
+        records = [chunks_pb2.Chunk.FromString(kvs[0].value) for kvs in result.reads if kvs]
         for covered in await gather(_covered_tails(run, fingerprint, chunk, layers) for chunk in records):
             superseded |= covered & tails
     return superseded
@@ -53,7 +53,9 @@ def _tails_and_full_siblings(chunks: Sequence[ChunkInfo]) -> tuple[set[bytes], l
     return {tail.hash for tail in tails}, siblings
 
 
-async def _covered_tails(run: Run, fingerprint: str, chunk: pb.Chunk, layers: dict[str, tuple[int, ...]]) -> set[bytes]:
+async def _covered_tails(
+    run: Run, fingerprint: str, chunk: chunks_pb2.Chunk, layers: dict[str, tuple[int, ...]]
+) -> set[bytes]:
     """Return the raw hashes of all tails that a full chunk covers, or none if its object is missing or corrupt."""
     receipt = min(chunk.receipts, key=lambda receipt: (receipt.size, receipt.group))
     metadata = ObjectMetadata(fingerprint, chunk.parent, chunk.hash, chunk.owner, receipt.group, chunk.start, chunk.end)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, KeyValue, Put, Unchanged
 from segue_catalog.facts.schema import encode_json, last_part
 from segue_catalog.gc.run import Phase, Run, Step
@@ -74,7 +74,9 @@ async def _remove_volume(run: Run, claim: KeyValue, replica_keys: Sequence[bytes
 
 def _report_replicas(run: Run, replica_keys: Sequence[bytes]) -> None:
     run.totals.replicas_removed += len(replica_keys)
-    reason = pb.COLLECT_REASON_UNCLAIMED
+    reason = maintenance_pb2.COLLECT_REASON_UNCLAIMED
     for key in replica_keys:
         _, fingerprint, chunk_hash, volume_id = run.keys.split(key)
-        run.report(pb.Collected(reason=reason, fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id))
+        run.report(
+            maintenance_pb2.Collected(reason=reason, fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id)
+        )

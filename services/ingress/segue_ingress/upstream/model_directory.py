@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 import grpc
 
-from segue.contracts.v1.catalog_pb2 import ListModelsRequest, ListModelsResponse, Model
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
+from segue.contracts.v1.registration_pb2 import ListModelsRequest, ListModelsResponse, Model
 from segue.counters import counter, gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import grpc
 
 from segue.continuation.tenancy import owner
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import responses_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue.counters import counter
 from segue.service.logs import get_logger
@@ -40,9 +40,9 @@ class ResponseStoreClient:
 
     async def put(self, salt: str, response_id: str, body: bytes) -> bool:
         """Store a response durably. Return False if the operator has disabled storing."""
-        request = pb.PutResponseRequest(owner=owner(salt), id=response_id, body=body)
+        request = responses_pb2.PutResponseRequest(owner=owner(salt), id=response_id, body=body)
         try:
-            result: pb.PutResponseResponse = await self._stub.PutResponse(request, timeout=_TIMEOUT_S)
+            result: responses_pb2.PutResponseResponse = await self._stub.PutResponse(request, timeout=_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise self._failure("put", error.details()) from None
         self.counters.stored += result.stored
@@ -50,10 +50,10 @@ class ResponseStoreClient:
 
     async def get(self, salt: str, response_id: str) -> bytes | None:
         """Return a response, or None if the tenant has none with this id."""
-        request = pb.GetResponseRequest(owner=owner(salt), id=response_id)
+        request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id)
         try:
             async with asyncio.timeout(_TIMEOUT_S), self._reads:
-                result: pb.GetResponseResponse = await self._stub.GetResponse(request)
+                result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)
         except TimeoutError:
             raise self._failure("get", f"no answer within {_TIMEOUT_S:g} s") from None
         except grpc.aio.AioRpcError as error:
@@ -64,9 +64,9 @@ class ResponseStoreClient:
 
     async def delete(self, salt: str, response_id: str) -> bool:
         """Delete a response, and return whether it existed."""
-        request = pb.DeleteResponseRequest(owner=owner(salt), id=response_id)
+        request = responses_pb2.DeleteResponseRequest(owner=owner(salt), id=response_id)
         try:
-            result: pb.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=_TIMEOUT_S)
+            result: responses_pb2.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise self._failure("delete", error.details()) from None
         return result.removed

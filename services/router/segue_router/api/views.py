@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from segue.continuation.chain import Node as ChainLink
-from segue.contracts.v1 import catalog_pb2, common_pb2, router_pb2, worker_pb2
+from segue.contracts.v1 import common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.discovery import WorkerRecord, WorkerRegistry
 from segue.controller.routing.fleet import Fleet
@@ -72,7 +72,7 @@ def _worker_status(
     status = router_pb2.WorkerStatus(listed=endpoint is not None)
     if endpoint is not None:
         message = to_proto(endpoint)
-        assert isinstance(message, catalog_pb2.Endpoint)
+        assert isinstance(message, registration_pb2.Endpoint)
         status.endpoint.CopyFrom(message)
     if record is not None:
         status.tunnels = len(record.tunnels)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import grpc
 
 from segue.continuation.chain import TAIL_TOKENS, tails_after
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import GenerationRequest
 from segue.controller.routing.fact_cache import FactCache
@@ -140,7 +140,7 @@ class ChunkLookup:
     ) -> None:
         fingerprint = variant.model.fingerprint
         start = cached[-1].chunk.end if cached else 0
-        query = catalog_pb2.LookupRequest(
+        query = chunks_pb2.LookupRequest(
             fingerprint=fingerprint,
             tenant_salt=request.tenant_salt,
             after=cached[-1].chunk.hash if cached else "",

@@ -13,7 +13,7 @@ from functools import partial
 import grpc
 
 from segue.backoff import Backoff
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.wire.convert import from_proto
 from segue.counters import counter, gauge
@@ -71,18 +71,18 @@ class EndpointMap:
     async def watch(self, on_update: Callable[[tuple[Endpoint, ...], int], None]) -> None:
         """Call `on_update(endpoints, revision)` for every map, reconnecting as needed, until cancelled."""
 
-        def on_message(message: catalog_pb2.EndpointMap) -> None:
+        def on_message(message: registration_pb2.EndpointMap) -> None:
             self._store(message)
             on_update(self.endpoints, self.revision)
 
         await watch_forever(
-            partial(self._stub.WatchEndpoints, catalog_pb2.WatchEndpointsRequest()),
+            partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest()),
             on_message,
             on_disconnect=self._on_disconnect,
             backoff=_RECONNECT_BACKOFF,
         )
 
-    def _store(self, message: catalog_pb2.EndpointMap) -> None:
+    def _store(self, message: registration_pb2.EndpointMap) -> None:
         counters = self.counters
         if counters.losses and not counters.connected:
             log.info("endpoint watch reconnected", revision=message.revision)

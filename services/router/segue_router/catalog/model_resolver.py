@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import grpc
 from cachetools import LRUCache
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Model
 from segue.controller.wire.convert import from_proto
 from segue.counters import counter, gauge
@@ -125,7 +125,9 @@ class ModelResolver:
         loop = asyncio.get_running_loop()
         previous = self._entries.get(name)
         try:
-            response = await self._stub.ResolveName(catalog_pb2.ResolveNameRequest(name=name), timeout=_RPC_TIMEOUT_S)
+            response = await self._stub.ResolveName(
+                registration_pb2.ResolveNameRequest(name=name), timeout=_RPC_TIMEOUT_S
+            )
             models: tuple[Model, ...] | None = tuple(from_proto(Model, model) for model in response.models)
         except grpc.aio.AioRpcError as error:
             if error.code() in _UNKNOWN_NAME_CODES:

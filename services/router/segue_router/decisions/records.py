@@ -5,29 +5,29 @@ A record has everything needed to replay the ranking. It never contains tokens, 
 
 from __future__ import annotations
 
-from segue.contracts.v1 import catalog_pb2, common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue.controller.router.effects import AttemptRecord, Decision, Outcome
 from segue.controller.wire.convert import to_proto
 
 _MAX_DETAIL_CHARS = 500
 
-_OUTCOMES: dict[Outcome, catalog_pb2.AttemptOutcome] = {
-    Outcome.COMPLETED: catalog_pb2.ATTEMPT_OUTCOME_COMPLETED,
-    Outcome.DECLINED: catalog_pb2.ATTEMPT_OUTCOME_DECLINED,
-    Outcome.TIMED_OUT: catalog_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
-    Outcome.WORKER_LOST: catalog_pb2.ATTEMPT_OUTCOME_WORKER_LOST,
-    Outcome.WORKER_RETIRED: catalog_pb2.ATTEMPT_OUTCOME_WORKER_RETIRED,
-    Outcome.ROUTE_DROPPED: catalog_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED,
-    Outcome.FAILED: catalog_pb2.ATTEMPT_OUTCOME_FAILED,
-    Outcome.CANCELLED: catalog_pb2.ATTEMPT_OUTCOME_CANCELLED,
-    Outcome.DEADLINE: catalog_pb2.ATTEMPT_OUTCOME_DEADLINE,
+_OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
+    Outcome.COMPLETED: decisions_pb2.ATTEMPT_OUTCOME_COMPLETED,
+    Outcome.DECLINED: decisions_pb2.ATTEMPT_OUTCOME_DECLINED,
+    Outcome.TIMED_OUT: decisions_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
+    Outcome.WORKER_LOST: decisions_pb2.ATTEMPT_OUTCOME_WORKER_LOST,
+    Outcome.WORKER_RETIRED: decisions_pb2.ATTEMPT_OUTCOME_WORKER_RETIRED,
+    Outcome.ROUTE_DROPPED: decisions_pb2.ATTEMPT_OUTCOME_ROUTE_DROPPED,
+    Outcome.FAILED: decisions_pb2.ATTEMPT_OUTCOME_FAILED,
+    Outcome.CANCELLED: decisions_pb2.ATTEMPT_OUTCOME_CANCELLED,
+    Outcome.DEADLINE: decisions_pb2.ATTEMPT_OUTCOME_DEADLINE,
 }
 
 
-def to_record(decision: Decision, router: str, decided_ms: int) -> catalog_pb2.DecisionRecord:
+def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2.DecisionRecord:
     """Build the record of a decision that `router` made at Unix time `decided_ms`."""
     chosen = decision.ranked[decision.attempts[-1].choice].candidate
-    record = catalog_pb2.DecisionRecord(
+    record = decisions_pb2.DecisionRecord(
         request_id=decision.request_id,
         plan_id=decision.plan_id,
         decided_ms=decided_ms,
@@ -66,7 +66,7 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> catalog_pb2.D
     return record
 
 
-def _add_attempt(record: catalog_pb2.DecisionRecord, attempt: AttemptRecord) -> None:
+def _add_attempt(record: decisions_pb2.DecisionRecord, attempt: AttemptRecord) -> None:
     usage, timings = to_proto(attempt.usage), to_proto(attempt.timings)
     assert isinstance(usage, common_pb2.Usage) and isinstance(timings, common_pb2.Timings)
     record.attempts.add(

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import grpc
 
 from segue.backoff import Backoff
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, decisions_pb2
 from segue.controller.router.effects import Decision
 from segue.counters import counter, gauge
 from segue.service.logs import get_logger
@@ -70,7 +70,7 @@ class DecisionWriter:
         self._interval_s = interval_s
         self._queue: deque[_QueuedDecision] = deque()
         self._queued_candidates = 0
-        self._batch: list[catalog_pb2.DecisionRecord] = []
+        self._batch: list[decisions_pb2.DecisionRecord] = []
         self._wake = asyncio.Event()
         self._flushing = asyncio.Event()
         self._done = asyncio.Event()
@@ -137,7 +137,7 @@ class DecisionWriter:
 
     async def _send_batch(self) -> bool:
         """Send the current batch. Return False if it should be retried."""
-        request = catalog_pb2.AppendDecisionsRequest(records=self._batch)
+        request = decisions_pb2.AppendDecisionsRequest(records=self._batch)
         try:
             await self._stub.AppendDecisions(request, timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:

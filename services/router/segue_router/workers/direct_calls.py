@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2, common_pb2, worker_pb2, worker_pb2_grpc
+from segue.contracts.v1 import chunks_pb2, common_pb2, worker_pb2, worker_pb2_grpc
 from segue.controller.protocol import DeclineReason, Delta, Offer, OfferReply, Result
 from segue.controller.wire.convert import from_proto, to_proto
 from segue.service.access import Role
@@ -73,7 +73,7 @@ def _generate_request(offer: Offer) -> worker_pb2.WorkerGenerateRequest:
     )
     for node in offer.chain:
         entry = to_proto(node)
-        assert isinstance(entry, catalog_pb2.ChunkEntry)
+        assert isinstance(entry, chunks_pb2.ChunkEntry)
         message.chain.append(entry)
     return message
 

@@ -6,7 +6,7 @@ import ipaddress
 from dataclasses import dataclass
 from typing import cast
 
-from segue.contracts.v1 import catalog_pb2, worker_pb2
+from segue.contracts.v1 import registration_pb2, worker_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.protocol import Gone, Heartbeat, Load, Resident, Tier
 from segue.controller.wire.convert import to_proto
@@ -108,8 +108,8 @@ class Observer:
         snapshot, _ = self.heartbeat(0, None)
         disk, checkpoints = self._storage.disk_usage(), self._storage.checkpointer.status()
         response = worker_pb2.DescribeResponse(
-            endpoint=cast(catalog_pb2.Endpoint, to_proto(self.endpoint())),
-            models=[cast(catalog_pb2.Model, to_proto(self.info.model))],
+            endpoint=cast(registration_pb2.Endpoint, to_proto(self.endpoint())),
+            models=[cast(registration_pb2.Model, to_proto(self.info.model))],
             observation=cast(worker_pb2.Heartbeat, to_proto(snapshot)),
             pages={name: cast(worker_pb2.Pages, to_proto(pages)) for name, pages in self._engine.stats().pages.items()},
             disk_bytes=disk.used,

@@ -17,7 +17,7 @@ from typing import cast
 import grpc
 
 from segue.backoff import Backoff
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Endpoint, Model
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import StartError
@@ -82,7 +82,7 @@ class Registration:
         self.reregistrations = 0
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._catalog_address = catalog_address
-        self._request = catalog_pb2.RegisterRequest()
+        self._request = registration_pb2.RegisterRequest()
         self._lease: _Lease | None = None
         self._deregistered = False
 
@@ -100,9 +100,9 @@ class Registration:
             CatalogUnavailableError: If the catalog is still unreachable after `timeout_s`.
             RegistrationRefusedError: If the catalog rejects the request.
         """
-        self._request = catalog_pb2.RegisterRequest(
-            endpoint=cast(catalog_pb2.Endpoint, to_proto(endpoint)),
-            models=[cast(catalog_pb2.Model, to_proto(model)) for model in models],
+        self._request = registration_pb2.RegisterRequest(
+            endpoint=cast(registration_pb2.Endpoint, to_proto(endpoint)),
+            models=[cast(registration_pb2.Model, to_proto(model)) for model in models],
             names=names,
         )
         deadline = time.monotonic() + timeout_s
@@ -160,14 +160,14 @@ class Registration:
         if self._deregistered or self._lease is None:
             return
         self._deregistered = True
-        request = catalog_pb2.DeregisterRequest(worker=self.worker_id, epoch=self._lease.epoch)
+        request = registration_pb2.DeregisterRequest(worker=self.worker_id, epoch=self._lease.epoch)
         try:
             await self._stub.Deregister(request, timeout=_CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             log.warning("deregistration failed; the lease will expire instead", error=_status(error))
 
     async def _renew(self, lease: _Lease) -> None:
-        request = catalog_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
+        request = registration_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
         requested_at = time.monotonic()
         try:
             response = await self._stub.KeepAlive(request, timeout=_CALL_TIMEOUT_S)

@@ -25,7 +25,7 @@ from segue.chunks.tiers.base import Source, Transfer
 from segue.continuation.errors import IdentityError, ObjectError
 from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.objects import open_by_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, ChunkId
@@ -53,8 +53,8 @@ class Promoter:
         self._counts = counts
         self._gate = ByteGate(settings.max_bytes)
         self._executor = background_executor(settings.max_copies, "promote")
-        self._demands: dict[ChunkId, pb.Demand] = {}  # In the catalog's order: highest priority first.
-        self._removals: dict[ChunkId, pb.Removal] = {}
+        self._demands: dict[ChunkId, chunks_pb2.Demand] = {}  # In the catalog's order: highest priority first.
+        self._removals: dict[ChunkId, chunks_pb2.Removal] = {}
         self._retry_at: dict[ChunkId, float] = {}
         self._in_progress: set[ChunkId] = set()
         self._updated = asyncio.Event()
@@ -70,7 +70,7 @@ class Promoter:
         finally:
             await asyncio.to_thread(self._executor.shutdown)
 
-    def update(self, demand_map: pb.DemandMap) -> None:
+    def update(self, demand_map: chunks_pb2.DemandMap) -> None:
         """Replace all demands and removals with the catalog's latest lists."""
         self._demands = {(demand.fingerprint, demand.hash): demand for demand in demand_map.demands}
         self._removals = {(removal.fingerprint, removal.hash): removal for removal in demand_map.removals}
@@ -107,7 +107,7 @@ class Promoter:
                 return chunk
         return None
 
-    async def _meet(self, demand: pb.Demand) -> bool:
+    async def _meet(self, demand: chunks_pb2.Demand) -> bool:
         """Copy the chunk's missing objects, and return whether the demand is finished."""
         if not demand.HasField("chunk"):
             self._counts.obsolete += 1
@@ -123,11 +123,11 @@ class Promoter:
         self._counts.met += 1
         return True
 
-    def _is_on_ssd(self, demand: pb.Demand, group: str) -> bool:
+    def _is_on_ssd(self, demand: chunks_pb2.Demand, group: str) -> bool:
         ssd = self._cache.ssd
         return ssd is not None and bool(ssd.find(demand.fingerprint, demand.chunk.owner, demand.hash, group))
 
-    async def _promote_object(self, demand: pb.Demand, receipt: pb.Receipt) -> bool:
+    async def _promote_object(self, demand: chunks_pb2.Demand, receipt: chunks_pb2.Receipt) -> bool:
         """Copy the S3 object that `receipt` describes to SSD, and return whether that succeeded."""
         try:
             key = parse_key(receipt.key)
@@ -157,13 +157,13 @@ class Promoter:
 
     def _copy(self, key: ObjectKey, size: int, transfer: Transfer) -> None:
         """Copy one object and report its replica state. Runs on a thread, so cancellation cannot skip a report."""
-        self._cache.report_replica(key, pb.REPLICA_STATE_COPYING)
+        self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_COPYING)
         try:
             self._copy_from_nearest(key, size, transfer)
         except Exception:
-            self._cache.report_replica(key, pb.REPLICA_STATE_FAILED)
+            self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_FAILED)
             raise
-        self._cache.report_replica(key, pb.REPLICA_STATE_READY)
+        self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
 
     def _copy_from_nearest(self, key: ObjectKey, size: int, transfer: Transfer) -> None:
         if self._cache.ram is not None:

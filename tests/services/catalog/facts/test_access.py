@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.errors import ContendedError
 from segue_catalog.facts.access import MAX_ATTEMPTS, retry_on_conflict
 from tests.services.catalog.support.memory_catalog import TENANTS, BeforeRequest, MemoryCatalog, chain_of
@@ -24,5 +24,5 @@ async def test_record_is_not_written_if_its_chunk_is_removed_between_the_read_an
     cluster, chunk = MemoryCatalog(), chain_of("main")[0]
     await cluster.checkpoint([chunk])
     servicer = cluster.process(BeforeRequest(2, partial(cluster.purge, 0)))
-    response = await servicer.pins.pin(pb.PinRequest(chunks=TENANTS[0].ids(chunk)))
+    response = await servicer.pins.pin(chunks_pb2.PinRequest(chunks=TENANTS[0].ids(chunk)))
     assert response.unknown == [chunk.hash] and not cluster.hashes_with("pins")

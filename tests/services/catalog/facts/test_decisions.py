@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import common_pb2
+from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_catalog.facts.decisions import batch_may_match, encode_batch, record_matches
 from segue_catalog.parallel import batched
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field
@@ -18,24 +17,32 @@ WORKERS = ("w0", "w1", "w2")
 QUEUE_FULL = common_pb2.DECLINE_REASON_QUEUE_FULL
 
 
-def decision(request_id: str, decided_ms: int, worker: str = "w0", declined_by: str = "") -> pb.DecisionRecord:
+def decision(
+    request_id: str, decided_ms: int, worker: str = "w0", declined_by: str = ""
+) -> decisions_pb2.DecisionRecord:
     """Return a decision that completed on `worker`, optionally after another worker declined."""
-    record = pb.DecisionRecord(request_id=request_id, plan_id=1, decided_ms=decided_ms, model="gemma", worker=worker)
+    record = decisions_pb2.DecisionRecord(
+        request_id=request_id, plan_id=1, decided_ms=decided_ms, model="gemma", worker=worker
+    )
     if declined_by:
-        record.attempts.add(choice=0, outcome=pb.ATTEMPT_OUTCOME_DECLINED, decline=QUEUE_FULL)
+        record.attempts.add(choice=0, outcome=decisions_pb2.ATTEMPT_OUTCOME_DECLINED, decline=QUEUE_FULL)
         record.ranked.add(worker=declined_by, ttft_ms=12.5)
-    record.attempts.add(choice=len(record.ranked), outcome=pb.ATTEMPT_OUTCOME_COMPLETED, measured_ttft_ms=14.25)
+    record.attempts.add(
+        choice=len(record.ranked), outcome=decisions_pb2.ATTEMPT_OUTCOME_COMPLETED, measured_ttft_ms=14.25
+    )
     record.ranked.add(worker=worker, ttft_ms=13.5, queue_ms=0.1, tier=common_pb2.TIER_SSD, cached_tokens=512)
     return record
 
 
-async def append(catalog: RunningCatalog, *records: pb.DecisionRecord) -> pb.AppendDecisionsResponse:
-    return await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=records))
+async def append(
+    catalog: RunningCatalog, *records: decisions_pb2.DecisionRecord
+) -> decisions_pb2.AppendDecisionsResponse:
+    return await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=records))
 
 
 async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
     """Return the request ids from all pages of a listing."""
-    request, request_ids = pb.ListDecisionsRequest(**filters), []
+    request, request_ids = decisions_pb2.ListDecisionsRequest(**filters), []
     while True:
         page = await catalog.stub.ListDecisions(request)
         request_ids += [record.request_id for record in page.records]
@@ -47,11 +54,11 @@ async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
 async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
     record = decision("request", 1_000, declined_by="w1")
     appended = await append(catalog, record)
-    response = await catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="request"))
+    response = await catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="request"))
     assert list(response.records) == [record] and response.revision and appended.revision
     body = await catalog.store.read(appended.key)
     assert len(body) == appended.size and body.count(b"\n") == 1
-    await expect_error(catalog.stub.GetDecision(pb.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
+    await expect_error(catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
 
 
 async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> None:
@@ -75,7 +82,7 @@ async def test_listing_does_not_read_batches_beyond_its_page(catalog: RunningCat
     older = await append(catalog, decision("older", 1_000))
     await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
     await catalog.store.put(older.key, b"reading this would be counted")
-    assert len((await catalog.stub.ListDecisions(pb.ListDecisionsRequest(page_size=2))).records) == 2
+    assert len((await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest(page_size=2))).records) == 2
     assert catalog.metric("segue_catalog_unreadable_decisions_total") == 0
 
 
@@ -85,7 +92,7 @@ async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
     assert await listed_ids(catalog, request_id="r3") == ["r3"]
     assert await listed_ids(catalog, worker="w1") == ["r3"]
     assert await listed_ids(catalog, decline=QUEUE_FULL) == ["r3"]
-    assert await listed_ids(catalog, outcome=pb.ATTEMPT_OUTCOME_DECLINED) == ["r3"]
+    assert await listed_ids(catalog, outcome=decisions_pb2.ATTEMPT_OUTCOME_DECLINED) == ["r3"]
     assert await listed_ids(catalog, from_ms=1_001, until_ms=1_003) == ["r2", "r1"]
     assert await listed_ids(catalog, model="other") == []
     assert await listed_ids(catalog, worker="w1", from_ms=1_004) == []
@@ -94,7 +101,7 @@ async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
 async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
     wrong_choice, extra_terms = decision("r", 1), decision("r", 1)
     wrong_choice.attempts[0].choice = 4
-    extra_terms.terms.extend([pb.ScoreTerms()] * 2)
+    extra_terms.terms.extend([decisions_pb2.ScoreTerms()] * 2)
     assert await invalid_field(append(catalog)) == "records"
     assert await invalid_field(append(catalog, wrong_choice)) == "choice"
     assert await invalid_field(append(catalog, extra_terms)) == "terms"
@@ -126,8 +133,10 @@ FILTERS = {
 
 
 @given(records=st.lists(RECORDS, min_size=1, max_size=5), filters=st.fixed_dictionaries({}, optional=FILTERS))
-def test_summary_never_excludes_a_batch_with_a_match(records: list[pb.DecisionRecord], filters: dict[str, Any]) -> None:
-    query = pb.ListDecisionsRequest(**filters)
+def test_summary_never_excludes_a_batch_with_a_match(
+    records: list[decisions_pb2.DecisionRecord], filters: dict[str, Any]
+) -> None:
+    query = decisions_pb2.ListDecisionsRequest(**filters)
     _, summary = encode_batch(records)
     if any(record_matches(record, query) for record in records):
         assert batch_may_match(summary, query)

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from segue.continuation.chain import CHUNK_TOKENS
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hashes, hex_id, make_tokens
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog
 from tests.services.catalog.support.server import VOLUME, RunningCatalog, found_hashes, invalid_field
@@ -27,9 +27,11 @@ async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: R
         assert not response.HasField("tail") and response.revision > 0
 
 
-async def test_known_hash_replaces_the_salt(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+async def test_known_hash_replaces_the_salt(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
+) -> None:
     async def lookup(after: str, start: int = 0, salt: str = "") -> list[str]:
-        request = pb.LookupRequest(
+        request = chunks_pb2.LookupRequest(
             fingerprint=tenant.fingerprint, tenant_salt=salt, after=after, start=start, tokens=TOKENS[start:]
         )
         return found_hashes(await catalog.stub.Lookup(request))
@@ -85,7 +87,7 @@ async def test_longest_matching_tail_is_returned(catalog: RunningCatalog) -> Non
 
 
 async def test_other_tenants_and_models_find_nothing(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
     assert found_hashes(await catalog.stub.Lookup(tenant.lookup(TOKENS))) == hashes(chain)
     for other in (Tenant(fingerprint=tenant.fingerprint), Tenant(salt=tenant.salt)):
@@ -97,7 +99,7 @@ async def test_other_tenants_and_models_find_nothing(
     [("tokens_sha256", "00" * 32), ("parent", "11" * 32), ("start", 512), ("end", 300), ("tail", True)],
 )
 async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk], field: str, value: object
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk], field: str, value: object
 ) -> None:
     setattr(chain[1], field, value)
     await catalog.write_records(tenant, chain)
@@ -106,21 +108,21 @@ async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
 
 
 async def test_only_ready_replicas_of_registered_workers_are_returned(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
-    async def volumes_after(*updates: pb.ReplicaUpdate) -> list[list[str]]:
-        await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=updates))
+    async def volumes_after(*updates: chunks_pb2.ReplicaUpdate) -> list[list[str]]:
+        await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=updates))
         response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
         return [[replica.volume_id for replica in entry.replicas] for entry in (*response.entries, response.tail)]
 
     volumes = await volumes_after(
         tenant.replica_update(chain[0].hash, VOLUME),
         tenant.replica_update(chain[0].hash, "unclaimed"),
-        tenant.replica_update(chain[1].hash, VOLUME, pb.REPLICA_STATE_COPYING),
+        tenant.replica_update(chain[1].hash, VOLUME, chunks_pb2.REPLICA_STATE_COPYING),
         tenant.replica_update(chain[3].hash, VOLUME),
     )
     assert volumes == [[VOLUME], [], [], [VOLUME]]
-    volumes = await volumes_after(tenant.replica_update(chain[0].hash, VOLUME, pb.REPLICA_STATE_REMOVED))
+    volumes = await volumes_after(tenant.replica_update(chain[0].hash, VOLUME, chunks_pb2.REPLICA_STATE_REMOVED))
     assert volumes == [[], [], [], [VOLUME]]
 
 
@@ -150,7 +152,7 @@ async def test_long_prefix_takes_two_round_trips() -> None:
 )
 async def test_invalid_request_names_the_field(catalog: RunningCatalog, overrides: dict[str, Any], field: str) -> None:
     valid = {"fingerprint": hex_id(), "tenant_salt": hex_id(), "tokens": TOKENS}
-    assert await invalid_field(catalog.stub.Lookup(pb.LookupRequest(**valid | overrides))) == field
+    assert await invalid_field(catalog.stub.Lookup(chunks_pb2.LookupRequest(**valid | overrides))) == field
 
 
 async def test_empty_sequence_finds_nothing(catalog: RunningCatalog) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from tests.services.catalog.support.factories import hex_id, make_model, registration
 from tests.services.catalog.support.server import RunningCatalog, expect_error
 
 
-async def resolve(catalog: RunningCatalog, name: str = "gemma") -> list[pb.Model]:
-    return list((await catalog.stub.ResolveName(pb.ResolveNameRequest(name=name))).models)
+async def resolve(catalog: RunningCatalog, name: str = "gemma") -> list[registration_pb2.Model]:
+    return list((await catalog.stub.ResolveName(registration_pb2.ResolveNameRequest(name=name))).models)
 
 
 async def test_registration_records_models_and_appends_them_to_their_name(catalog: RunningCatalog) -> None:
@@ -18,8 +18,10 @@ async def test_registration_records_models_and_appends_them_to_their_name(catalo
     await catalog.stub.Register(registration("w-1", first))
     await catalog.stub.Register(registration("w-2", second, first))
     assert await resolve(catalog) == [first, second]
-    listing = await catalog.stub.ListModels(pb.ListModelsRequest())
-    assert list(listing.names) == [pb.ServedName(name="gemma", fingerprints=[first.fingerprint, second.fingerprint])]
+    listing = await catalog.stub.ListModels(registration_pb2.ListModelsRequest())
+    assert list(listing.names) == [
+        registration_pb2.ServedName(name="gemma", fingerprints=[first.fingerprint, second.fingerprint])
+    ]
     assert list(listing.models) == [second, first]
     endpoint = (await catalog.wait_for_workers("w-1", "w-2")).endpoints[1]
     assert endpoint.models == [second.fingerprint, first.fingerprint]
@@ -45,12 +47,14 @@ async def test_context_length_of_a_model_can_change_but_its_variant_cannot(catal
 async def test_set_name_orders_known_models_and_deletes_a_name(catalog: RunningCatalog) -> None:
     first, second, unknown = make_model(), make_model(), hex_id()
     await catalog.stub.Register(registration("w", first, second))
-    await catalog.stub.SetName(pb.SetNameRequest(name="org/m", fingerprints=[second.fingerprint, first.fingerprint]))
+    await catalog.stub.SetName(
+        registration_pb2.SetNameRequest(name="org/m", fingerprints=[second.fingerprint, first.fingerprint])
+    )
     assert await resolve(catalog, "org/m") == [second, first]
 
-    request = pb.SetNameRequest(name="gemma", fingerprints=[unknown, first.fingerprint])
+    request = registration_pb2.SetNameRequest(name="gemma", fingerprints=[unknown, first.fingerprint])
     error = await expect_error(catalog.stub.SetName(request), "FAILED_PRECONDITION")
     assert unknown in error.message and first.fingerprint not in error.message
 
-    await catalog.stub.SetName(pb.SetNameRequest(name="org/m"))
+    await catalog.stub.SetName(registration_pb2.SetNameRequest(name="org/m"))
     await expect_error(resolve(catalog, "org/m"), "NOT_FOUND")

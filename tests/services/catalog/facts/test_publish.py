@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.s3.client import ObjectStat
 from segue_catalog.etcd.transaction import Delete
 from segue_catalog.parallel import gather
@@ -24,7 +24,7 @@ ONE_CHUNK = TOKENS[:256]
 
 
 async def rejection(
-    catalog: RunningCatalog, tenant: Tenant, chunks: list[pb.Chunk], status: str = "FAILED_PRECONDITION"
+    catalog: RunningCatalog, tenant: Tenant, chunks: list[chunks_pb2.Chunk], status: str = "FAILED_PRECONDITION"
 ) -> str:
     """Assert that publishing fails without changing any chunk, and return the error's reason."""
     before = await catalog.chunks()
@@ -33,7 +33,7 @@ async def rejection(
     return error.reason
 
 
-def created(results: list[pb.Published]) -> list[bool]:
+def created(results: list[chunks_pb2.Published]) -> list[bool]:
     return [result.created for result in results]
 
 

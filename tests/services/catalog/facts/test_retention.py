@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.facts.retention import ChunkUsage
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant, hashes, hex_id
 from tests.services.catalog.support.server import RunningCatalog, invalid_field
 
 
-async def record_use(catalog: RunningCatalog, tenant: Tenant, *chunks: pb.Chunk) -> int:
+async def record_use(catalog: RunningCatalog, tenant: Tenant, *chunks: chunks_pb2.Chunk) -> int:
     """Record a use and return the number of etcd keys written."""
-    return (await catalog.stub.RecordUse(pb.RecordUseRequest(chunks=tenant.ids(*chunks)))).written
+    return (await catalog.stub.RecordUse(chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)))).written
 
 
 async def test_retention_override_can_be_set_and_reset(catalog: RunningCatalog) -> None:
-    retention = pb.Retention(owner=hex_id(16), idle_days=7, max_age_days=90)
+    retention = maintenance_pb2.Retention(owner=hex_id(16), idle_days=7, max_age_days=90)
     for reset, expected in ((False, [retention]), (True, [])):
-        await catalog.stub.SetRetention(pb.SetRetentionRequest(retention=retention, reset=reset))
-        listing = await catalog.stub.ListRetentions(pb.ListRetentionsRequest())
-        assert list(listing.owners) == expected and listing.default_retention == pb.Retention(idle_days=30)
+        await catalog.stub.SetRetention(maintenance_pb2.SetRetentionRequest(retention=retention, reset=reset))
+        listing = await catalog.stub.ListRetentions(maintenance_pb2.ListRetentionsRequest())
+        assert list(listing.owners) == expected and listing.default_retention == maintenance_pb2.Retention(idle_days=30)
 
 
 async def test_pin_can_be_replaced_listed_and_removed(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
-    unknown = pb.Chunk(hash=hex_id())
-    response = await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[1], unknown), pinned_by="ann"))
+    unknown = chunks_pb2.Chunk(hash=hex_id())
+    response = await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[1], unknown), pinned_by="ann"))
     assert response.unknown == [unknown.hash]
-    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[1]), pinned_by="bob", reason="demo"))
-    (pin,) = (await catalog.stub.ListPins(pb.ListPinsRequest(fingerprint=tenant.fingerprint))).pins
+    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[1]), pinned_by="bob", reason="demo"))
+    (pin,) = (await catalog.stub.ListPins(chunks_pb2.ListPinsRequest(fingerprint=tenant.fingerprint))).pins
     assert (pin.hash, pin.pinned_by, pin.reason) == (chain[1].hash, "bob", "demo")
-    assert (await catalog.stub.Unpin(pb.UnpinRequest(chunks=tenant.ids(*chain)))).removed == 1
-    assert not (await catalog.stub.ListPins(pb.ListPinsRequest())).pins
+    assert (await catalog.stub.Unpin(chunks_pb2.UnpinRequest(chunks=tenant.ids(*chain)))).removed == 1
+    assert not (await catalog.stub.ListPins(chunks_pb2.ListPinsRequest())).pins
 
 
 async def test_usage_is_written_once_per_day_across_instances(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
     catalog.clock.fixed_ms = 20_000 * DAY_MS
     assert await record_use(catalog, tenant, chain[0], chain[1], chain[0]) == 2
@@ -71,15 +71,17 @@ async def test_publishing_a_child_counts_as_a_use_of_its_parent(catalog: Running
     assert (await catalog.chunks())[parent.hash].use_days == 1
 
 
-async def test_chunk_listing_pages_and_filters(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+async def test_chunk_listing_pages_and_filters(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
+) -> None:
     other_chunks = Tenant(tenant.fingerprint).chain(TOKENS)
     await catalog.write_records(tenant, other_chunks)
-    update = tenant.replica_update(chain[0].hash, "unclaimed", pb.REPLICA_STATE_COPYING)
-    await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=[update]))
-    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chain[0]), pinned_by="ann"))
+    update = tenant.replica_update(chain[0].hash, "unclaimed", chunks_pb2.REPLICA_STATE_COPYING)
+    await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=[update]))
+    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[0]), pinned_by="ann"))
 
-    async def list_all(**filters: str) -> list[pb.ListedChunk]:
-        request, found = pb.ListChunksRequest(page_size=2, **filters), []
+    async def list_all(**filters: str) -> list[chunks_pb2.ListedChunk]:
+        request, found = chunks_pb2.ListChunksRequest(page_size=2, **filters), []
         while True:
             page = await catalog.stub.ListChunks(request)
             found += page.chunks
@@ -93,4 +95,4 @@ async def test_chunk_listing_pages_and_filters(catalog: RunningCatalog, tenant: 
     assert (listed.chunk, list(listed.replicas), listed.pin.pinned_by) == (chain[0], [update.replica], "ann")
     assert await list_all(hash_prefix=chain[0].hash[:10]) == [listed]
     assert await invalid_field(list_all(page_token="wrong")) == "page_token"
-    assert await invalid_field(catalog.stub.ListChunks(pb.ListChunksRequest(page_size=501))) == "page_size"
+    assert await invalid_field(catalog.stub.ListChunks(chunks_pb2.ListChunksRequest(page_size=501))) == "page_size"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from tests.services.catalog.support.factories import DAY_MS, FULL, OTHER_TOKENS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog
 
@@ -14,9 +14,11 @@ async def test_stored_keys_and_values_are_stable() -> None:
     await servicer.workers.register(registration("w", make_model(FINGERPRINT), volume_id="v"))
     await cluster.checkpoint([kept, collected], "v")
     await cluster.use(kept)
-    await servicer.pins.pin(pb.PinRequest(chunks=tenant.ids(kept), pinned_by="ann", reason="demo"))
-    await servicer.demands.set(pb.SetDemandsRequest(demands=[tenant.demand(kept.hash, "v", priority=3)]))
-    await servicer.retentions.set(pb.SetRetentionRequest(retention=pb.Retention(owner=tenant.owner, idle_days=1)))
+    await servicer.pins.pin(chunks_pb2.PinRequest(chunks=tenant.ids(kept), pinned_by="ann", reason="demo"))
+    await servicer.demands.set(chunks_pb2.SetDemandsRequest(demands=[tenant.demand(kept.hash, "v", priority=3)]))
+    await servicer.retentions.set(
+        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1))
+    )
     cluster.now_ms += DAY_MS
     await cluster.collect()
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 import pytest
 from aetcd import rpc
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.endpoints import map_hash
 from segue_catalog.server import unix_ms
@@ -24,8 +24,12 @@ from tests.services.catalog.support.server import (
 )
 
 
-def keep_alive(catalog: RunningCatalog, registered: pb.RegisterResponse) -> Awaitable[pb.KeepAliveResponse]:
-    return catalog.stub.KeepAlive(pb.KeepAliveRequest(worker="w", epoch=registered.epoch, lease_id=registered.lease_id))
+def keep_alive(
+    catalog: RunningCatalog, registered: registration_pb2.RegisterResponse
+) -> Awaitable[registration_pb2.KeepAliveResponse]:
+    return catalog.stub.KeepAlive(
+        registration_pb2.KeepAliveRequest(worker="w", epoch=registered.epoch, lease_id=registered.lease_id)
+    )
 
 
 async def test_epochs_start_at_the_clock_and_increase(catalog: RunningCatalog) -> None:
@@ -85,7 +89,7 @@ async def test_replaced_process_cannot_disturb_its_successor(catalog: RunningCat
     assert (await keep_alive(catalog, old)).latest_epoch == new.epoch > old.epoch
     error = await expect_error(catalog.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
     assert error.reason == "DUPLICATE_WORKER" and error.values["latest_epoch"] == str(new.epoch)
-    assert not (await catalog.stub.Deregister(pb.DeregisterRequest(worker="w", epoch=old.epoch))).removed
+    assert not (await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=old.epoch))).removed
     await catalog.etcd.revoke_lease(old.lease_id)
     assert (await keep_alive(catalog, new)).ttl_ms == new.ttl_ms
     assert (await catalog.wait_for_workers("w", epoch=new.epoch)).endpoints[0].address == "10.0.0.2:2"
@@ -101,7 +105,7 @@ async def test_process_keeps_its_epoch_when_etcd_holds_an_older_one(catalog: Run
 async def test_deregister_removes_the_endpoint_and_is_idempotent(catalog: RunningCatalog) -> None:
     registered = await catalog.stub.Register(registration("w"))
     await catalog.wait_for_workers("w")
-    request = pb.DeregisterRequest(worker="w", epoch=registered.epoch)
+    request = registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch)
     assert (await catalog.stub.Deregister(request)).removed
     await catalog.wait_for_workers()
     assert not (await catalog.stub.Deregister(request)).removed
@@ -120,7 +124,7 @@ async def test_map_is_sorted_and_its_hash_follows_its_content(catalog: RunningCa
 
 
 async def test_all_streams_share_one_etcd_watch(catalog: RunningCatalog) -> None:
-    streams = [catalog.stub.WatchEndpoints(pb.WatchEndpointsRequest()) for _ in range(20)]
+    streams = [catalog.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()) for _ in range(20)]
     for stream in streams:
         assert not (await stream.read()).endpoints
     for index in range(5):
@@ -152,15 +156,15 @@ async def test_worker_can_use_any_catalog_instance(catalog: RunningCatalog) -> N
         ("family", registration("w", family="ipx")),
         ("volume_id", registration("w", volume_id="a/b")),
         ("chunk_tokens", registration("w", make_model(chunk_tokens=128))),
-        ("groups", registration("w", make_model(groups=[pb.LayerGroup()]))),
+        ("groups", registration("w", make_model(groups=[registration_pb2.LayerGroup()]))),
         ("fingerprint", registration("w", make_model("XY" * 32))),
         ("models", registration("w", *[make_model()] * 2)),
-        ("names", pb.RegisterRequest(endpoint=registration("w").endpoint, models=[make_model()])),
+        ("names", registration_pb2.RegisterRequest(endpoint=registration("w").endpoint, models=[make_model()])),
         ("name", registration("w", make_model(), name="two words")),
     ],
 )
 async def test_invalid_registration_names_the_field(
-    catalog: RunningCatalog, field: str, invalid: pb.RegisterRequest
+    catalog: RunningCatalog, field: str, invalid: registration_pb2.RegisterRequest
 ) -> None:
     assert await invalid_field(catalog.stub.Register(invalid)) == field
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, decisions_pb2, maintenance_pb2
 from segue.s3.client import Upload
 from segue.s3.errors import StoreDeniedError, StoreUnavailableError
 from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
@@ -68,7 +68,7 @@ async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog
 async def test_purge_empties_the_bucket_and_notifies_volumes(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
     for dry_run in (True, False):
-        result = await job_result(catalog.stub.Purge(pb.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
+        result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
         assert (result.totals.chunks_removed, result.totals.objects_removed, result.volume_ids) == (4, 8, [VOLUME])
     assert not await catalog.objects() and not await catalog.chunks()
     await catalog.wait_for_demands(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks)))
@@ -120,12 +120,14 @@ async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningC
     # Every phase gets work: expired and pinned chunks, an unclaimed volume, orphans, an upload and a decision.
     await catalog.checkpoint(tenant, TOKENS, VOLUME)
     pinned = await catalog.checkpoint(tenant, OTHER_TOKENS, VOLUME)
-    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(pinned[1])))
-    await catalog.stub.SetReplica(pb.SetReplicaRequest(updates=[tenant.replica_update(pinned[1].hash, "unclaimed")]))
+    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(pinned[1])))
+    await catalog.stub.SetReplica(
+        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(pinned[1].hash, "unclaimed")])
+    )
     await catalog.upload(tenant, tenant.chain(make_tokens([4])) + tenant.chain(TOKENS[:256], seed=1))
     await start_upload(catalog, tenant.chain(make_tokens([5]))[0].receipts[0].key)
-    record = pb.DecisionRecord(request_id="r", decided_ms=unix_ms())
-    await catalog.stub.AppendDecisions(pb.AppendDecisionsRequest(records=[record]))
+    record = decisions_pb2.DecisionRecord(request_id="r", decided_ms=unix_ms())
+    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[record]))
 
     catalog.clock.advance(40 * DAY_MS)
     async with crashing_collector(catalog) as collector:
@@ -141,7 +143,7 @@ async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningC
         await catalog.collect()
         await catalog.assert_consistent()
     assert await catalog.objects() == object_keys(pinned)
-    assert not (await catalog.stub.ListDecisions(pb.ListDecisionsRequest())).records
+    assert not (await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest())).records
     assert not any(listed.replicas for listed in (await catalog.chunks()).values())
 
 
@@ -165,14 +167,16 @@ async def test_periodic_collection_survives_outages_but_not_bugs() -> None:
         EtcdUnavailableError("etcd:1", "connection refused"),
         StoreUnavailableError("s3:1", "connection refused"),
         CollectionInterruptedError("the lease expired"),
-        pb.CollectGarbageResponse(done=True),
-        pb.CollectGarbageResponse(done=True, bucket_owner_mismatch=True),
+        maintenance_pb2.CollectGarbageResponse(done=True),
+        maintenance_pb2.CollectGarbageResponse(done=True, bucket_owner_mismatch=True),
         KeyError("a bug"),
     ]
 
-    async def collect(request: pb.CollectGarbageRequest) -> AsyncIterator[pb.CollectGarbageResponse]:
+    async def collect(
+        request: maintenance_pb2.CollectGarbageRequest,
+    ) -> AsyncIterator[maintenance_pb2.CollectGarbageResponse]:
         assert not request.dry_run
-        yield pb.CollectGarbageResponse()
+        yield maintenance_pb2.CollectGarbageResponse()
         outcome = outcomes.pop(0)
         if isinstance(outcome, Exception):
             raise outcome

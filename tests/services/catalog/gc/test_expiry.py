@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.facts.garbage import TOMBSTONE_MS
 from segue_catalog.facts.schema import last_part
 from segue_catalog.gc.marking import ChunkInfo, expire_owner, mark
@@ -70,7 +70,7 @@ async def test_tail_is_superseded_only_by_a_chunk_that_starts_with_its_tokens() 
     assert not (await cluster.collect()).collected
     await cluster.checkpoint(MAIN)
     (item,) = (await cluster.collect()).collected
-    assert (item.hash, item.reason) == (chain_of("short")[-1].hash, pb.COLLECT_REASON_SUPERSEDED)
+    assert (item.hash, item.reason) == (chain_of("short")[-1].hash, maintenance_pb2.COLLECT_REASON_SUPERSEDED)
 
 
 @pytest.mark.parametrize("truncated", [False, True])
@@ -92,7 +92,9 @@ async def test_volumes_receive_removals_and_are_dropped_when_unclaimed() -> None
     async def unclaimed_after(elapsed_ms: int) -> set[tuple[str, str]]:
         cluster.now_ms += elapsed_ms
         items = (await cluster.collect()).collected
-        return {(item.volume_id, item.hash) for item in items if item.reason == pb.COLLECT_REASON_UNCLAIMED}
+        return {
+            (item.volume_id, item.hash) for item in items if item.reason == maintenance_pb2.COLLECT_REASON_UNCLAIMED
+        }
 
     def removals(volume_id: str) -> set[str]:
         return {last_part(kv.key) for kv in cluster.etcd.under(cluster.keys.removals(volume_id))}
@@ -120,14 +122,16 @@ async def test_dry_run_does_not_report_the_replicas_of_removed_chunks_separately
 async def test_maximum_age_removes_younger_descendants_and_applies_to_one_owner() -> None:
     cluster, other_owners_chunk = MemoryCatalog(), chain_of("early_fork", tenant=1)[0]
     await cluster.checkpoint([FORK[0], other_owners_chunk])
-    retention = pb.Retention(owner=TENANTS[0].owner, max_age_days=2)
-    await cluster.process().retentions.set(pb.SetRetentionRequest(retention=retention))
+    retention = maintenance_pb2.Retention(owner=TENANTS[0].owner, max_age_days=2)
+    await cluster.process().retentions.set(maintenance_pb2.SetRetentionRequest(retention=retention))
     cluster.now_ms += DAY_MS
     await cluster.checkpoint(FORK)
     assert not (await cluster.collect()).collected
     cluster.now_ms += DAY_MS
     items = (await cluster.collect()).collected
-    assert {(item.hash, item.reason) for item in items} == {(chunk.hash, pb.COLLECT_REASON_AGE) for chunk in FORK}
+    assert {(item.hash, item.reason) for item in items} == {
+        (chunk.hash, maintenance_pb2.COLLECT_REASON_AGE) for chunk in FORK
+    }
     assert set(cluster.chunks()) == {other_owners_chunk.hash}
 
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import decisions_pb2, maintenance_pb2
 from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
 from tests.services.catalog.support.factories import DAY_MS
 from tests.services.catalog.support.memory_catalog import (
@@ -26,7 +26,7 @@ async def original() -> MemoryCatalog:
     """A cluster that owns its bucket, which holds a published chain, a decision batch and old orphans."""
     cluster = MemoryCatalog()
     await cluster.checkpoint(chain_of("main"))
-    await cluster.process().decisions.append([pb.DecisionRecord(request_id="r", decided_ms=cluster.now_ms)])
+    await cluster.process().decisions.append([decisions_pb2.DecisionRecord(request_id="r", decided_ms=cluster.now_ms)])
     assert await owns_bucket(cluster)
     cluster.upload(chain_of("early_fork", seed=1))
     cluster.now_ms += DAY_MS
@@ -59,9 +59,9 @@ async def test_second_cluster_on_the_same_bucket_deletes_nothing(original: Memor
 async def test_only_a_full_rebuild_adopts_the_bucket(original: MemoryCatalog) -> None:
     replacement = with_empty_etcd(original)
     for request, adopts in (
-        (pb.RebuildRequest(fingerprint=FINGERPRINT), False),
-        (pb.RebuildRequest(dry_run=True), False),
-        (pb.RebuildRequest(), True),
+        (maintenance_pb2.RebuildRequest(fingerprint=FINGERPRINT), False),
+        (maintenance_pb2.RebuildRequest(dry_run=True), False),
+        (maintenance_pb2.RebuildRequest(), True),
     ):
         await job_result(replacement.process().Rebuild(request, None))
         assert await owns_bucket(replacement) == adopts

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.errors import CollectionRunningError
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS
 from tests.services.catalog.support.memory_catalog import SEQUENCES, MemoryCatalog, SimulatedCrash, chain_of
@@ -23,7 +23,7 @@ TENANT = st.integers(0, 1)
 CHAIN = st.builds(chain_of, st.sampled_from(list(SEQUENCES)), TENANT, st.integers(0, 1))
 CHAIN_PREFIX = st.builds(lambda chunks, length: chunks[:length], CHAIN, st.integers(1, 5))
 
-Interruption = tuple[int, str, Sequence[pb.Chunk]]
+Interruption = tuple[int, str, Sequence[chunks_pb2.Chunk]]
 """The number of the storage request before which another operation runs, that operation's name and its chunks."""
 INTERRUPTIONS = st.lists(
     st.tuples(st.integers(0, 60), st.sampled_from(["publish", "pin", "use", "collect"]), CHAIN), max_size=3
@@ -40,20 +40,22 @@ class CatalogMachine(RuleBasedStateMachine):
         self.run = self.loop.run_until_complete
 
     @rule(chunks=CHAIN)
-    def upload(self, chunks: Sequence[pb.Chunk]) -> None:
+    def upload(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         self.cluster.upload(chunks)
 
     @rule(chunks=CHAIN_PREFIX, volume_id=st.sampled_from(["", VOLUME]), interruptions=INTERRUPTIONS)
-    def upload_and_publish(self, chunks: Sequence[pb.Chunk], volume_id: str, interruptions: list[Interruption]) -> None:
+    def upload_and_publish(
+        self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str, interruptions: list[Interruption]
+    ) -> None:
         self.cluster.upload(chunks)
         self.run(self.cluster.publish(chunks, volume_id, self._hook(interruptions)))
 
     @rule(chunks=CHAIN_PREFIX, interruptions=INTERRUPTIONS)
-    def publish_without_uploading(self, chunks: Sequence[pb.Chunk], interruptions: list[Interruption]) -> None:
+    def publish_without_uploading(self, chunks: Sequence[chunks_pb2.Chunk], interruptions: list[Interruption]) -> None:
         self.run(self.cluster.publish(chunks, hook=self._hook(interruptions)))
 
     @rule(chunks=CHAIN_PREFIX, operation=st.sampled_from(["pin", "unpin", "use"]))
-    def pin_unpin_or_use(self, chunks: Sequence[pb.Chunk], operation: str) -> None:
+    def pin_unpin_or_use(self, chunks: Sequence[chunks_pb2.Chunk], operation: str) -> None:
         self.run(getattr(self.cluster, operation)(chunks[-1]))
 
     @rule(duration_ms=st.sampled_from([60_000, HOUR_MS, DAY_MS, 4 * DAY_MS, 9 * DAY_MS]))
@@ -123,7 +125,7 @@ class CatalogMachine(RuleBasedStateMachine):
 
         return hook
 
-    async def _interrupt(self, operation: str, chunks: Sequence[pb.Chunk]) -> None:
+    async def _interrupt(self, operation: str, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         if operation == "publish":
             self.cluster.upload(chunks)
             await self.cluster.publish(chunks, VOLUME)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.facts.garbage import GarbageObject, garbage_write
 from segue_catalog.server import unix_ms
@@ -14,11 +14,11 @@ from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenan
 from tests.services.catalog.support.server import RunningCatalog, job_result
 
 
-async def rebuild(catalog: RunningCatalog, **options: Any) -> pb.RebuildResponse:
-    return await job_result(catalog.stub.Rebuild(pb.RebuildRequest(**options)))
+async def rebuild(catalog: RunningCatalog, **options: Any) -> maintenance_pb2.RebuildResponse:
+    return await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest(**options)))
 
 
-def rejections(result: pb.RebuildResponse) -> dict[str, str]:
+def rejections(result: maintenance_pb2.RebuildResponse) -> dict[str, str]:
     return {item.key: item.reason for item in result.unusable}
 
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreUnavailableError
 from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
@@ -22,8 +22,8 @@ async def claim_bucket(catalog: RunningCatalog) -> None:
     assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
 
 
-async def repair(catalog: RunningCatalog, **options: Any) -> pb.RepairResponse:
-    return await job_result(catalog.stub.Repair(pb.RepairRequest(**options)))
+async def repair(catalog: RunningCatalog, **options: Any) -> maintenance_pb2.RepairResponse:
+    return await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest(**options)))
 
 
 async def test_intact_cache_is_not_changed(catalog: RunningCatalog, tenant: Tenant) -> None:
@@ -38,7 +38,7 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_p
 ) -> None:
     chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
     unrelated = await catalog.checkpoint(tenant, OTHER_TOKENS)
-    await catalog.stub.Pin(pb.PinRequest(chunks=tenant.ids(chunks[2])))
+    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chunks[2])))
     lost_key = chunks[1].receipts[1].key
     await catalog.store.remove(lost_key)
 
@@ -56,7 +56,7 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_p
     assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
 
 
-async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant, chain: list[pb.Chunk]) -> None:
+async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]) -> None:
     assert not (await repair(catalog, owner="ab" * 16)).collected
     assert not (await repair(catalog, fingerprint="ab" * 32)).collected
     result = await repair(catalog, fingerprint=tenant.fingerprint, owner=tenant.owner)
@@ -64,7 +64,9 @@ async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant,
     assert await invalid_field(repair(catalog, owner="not hex")) == "owner"
 
 
-async def test_repair_requires_a_matching_ownership_marker(catalog: RunningCatalog, chain: list[pb.Chunk]) -> None:
+async def test_repair_requires_a_matching_ownership_marker(
+    catalog: RunningCatalog, chain: list[chunks_pb2.Chunk]
+) -> None:
     await catalog.store.remove(MARKER_KEY)
     assert (await expect_error(repair(catalog), "FAILED_PRECONDITION")).reason == "BUCKET_NOT_OWNED"
     await catalog.store.put(MARKER_KEY, b"another cluster")
@@ -73,7 +75,7 @@ async def test_repair_requires_a_matching_ownership_marker(catalog: RunningCatal
 
 
 async def test_bucket_that_disappears_during_the_search_removes_nothing(
-    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+    catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def stat_in_deleted_bucket(_key: str) -> None:
         await catalog.store.remove(MARKER_KEY)
@@ -84,7 +86,7 @@ async def test_bucket_that_disappears_during_the_search_removes_nothing(
 
 
 async def test_object_that_reappears_is_not_lost(
-    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+    catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = len(object_keys(chain))
     monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=[None] * count + [ObjectStat(1, "etag")] * count))
@@ -93,7 +95,7 @@ async def test_object_that_reappears_is_not_lost(
 
 
 async def test_unavailable_store_ends_the_repair(
-    catalog: RunningCatalog, chain: list[pb.Chunk], monkeypatch: pytest.MonkeyPatch
+    catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=StoreUnavailableError("store:1", "InternalError")))
     await expect_error(repair(catalog), "UNAVAILABLE")

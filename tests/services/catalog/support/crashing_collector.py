@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 
 from prometheus_client import CollectorRegistry
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.gc.run import Run, Step
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_clients, create_servicer
@@ -72,7 +72,11 @@ async def _run_job(settings: CatalogSettings, now_ms: int, step: str, occurrence
     Run.reached = kill_at_step
     metrics = CatalogMetrics(CollectorRegistry())
     collector = create_servicer(settings, *create_clients(settings, metrics), metrics, lambda: now_ms).collector
-    await job_result(collector.repair(pb.RepairRequest()) if repair else collector.collect(pb.CollectGarbageRequest()))
+    await job_result(
+        collector.repair(maintenance_pb2.RepairRequest())
+        if repair
+        else collector.collect(maintenance_pb2.CollectGarbageRequest())
+    )
 
 
 def _serve() -> None:

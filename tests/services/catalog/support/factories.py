@@ -18,7 +18,7 @@ from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import encode_object
 from segue.continuation.tenancy import owner
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, registration_pb2
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -46,13 +46,13 @@ def hex_id(num_bytes: int = 32) -> str:
     return secrets.token_hex(num_bytes)
 
 
-def make_model(fingerprint: str | None = None, **overrides: Any) -> pb.Model:
+def make_model(fingerprint: str | None = None, **overrides: Any) -> registration_pb2.Model:
     """Return a model with one full-attention layer and one sliding-window layer."""
     fields = {
         "fingerprint": fingerprint or hex_id(),
         "groups": [
-            pb.LayerGroup(name=FULL, layers=[1], kv_heads=1, head_dim=4, dtype="float32"),
-            pb.LayerGroup(name=WINDOWED, layers=[0], window=512, kv_heads=1, head_dim=4, dtype="float32"),
+            registration_pb2.LayerGroup(name=FULL, layers=[1], kv_heads=1, head_dim=4, dtype="float32"),
+            registration_pb2.LayerGroup(name=WINDOWED, layers=[0], window=512, kv_heads=1, head_dim=4, dtype="float32"),
         ],
         "chunk_tokens": CHUNK_TOKENS,
         "weights": "ab" * 32,
@@ -60,23 +60,23 @@ def make_model(fingerprint: str | None = None, **overrides: Any) -> pb.Model:
         "max_context": 32_768,
         "vocab_size": 1_000,
     }
-    return pb.Model(**fields | overrides)
+    return registration_pb2.Model(**fields | overrides)
 
 
 def registration(
-    worker: str, *models: pb.Model, name: str = "gemma", epoch: int = 0, **endpoint_fields: Any
-) -> pb.RegisterRequest:
+    worker: str, *models: registration_pb2.Model, name: str = "gemma", epoch: int = 0, **endpoint_fields: Any
+) -> registration_pb2.RegisterRequest:
     """Return a request that registers a worker with all its models under one served name."""
     fields = {"worker": worker, "address": "10.0.0.1:7001", "family": "ipv4", "capacity_pages": 64}
-    endpoint = pb.Endpoint(**fields | endpoint_fields)
-    return pb.RegisterRequest(endpoint=endpoint, models=models, names=[name] * len(models), epoch=epoch)
+    endpoint = registration_pb2.Endpoint(**fields | endpoint_fields)
+    return registration_pb2.RegisterRequest(endpoint=endpoint, models=models, names=[name] * len(models), epoch=epoch)
 
 
 def hashes(items: Iterable[Any]) -> list[str]:
     return [item.hash for item in items]
 
 
-def object_keys(chunks: Iterable[pb.Chunk]) -> set[str]:
+def object_keys(chunks: Iterable[chunks_pb2.Chunk]) -> set[str]:
     return {receipt.key for chunk in chunks for receipt in chunk.receipts}
 
 
@@ -100,7 +100,9 @@ class Tenant:
     def owner(self) -> str:
         return owner(self.salt)
 
-    def chain(self, tokens: Sequence[int], groups: Sequence[str] = (FULL, WINDOWED), seed: int = 0) -> list[pb.Chunk]:
+    def chain(
+        self, tokens: Sequence[int], groups: Sequence[str] = (FULL, WINDOWED), seed: int = 0
+    ) -> list[chunks_pb2.Chunk]:
         """Return the full chunks and the longest tail. Another `seed` gives the same hashes with different bytes."""
         chain_root = root(self.fingerprint, self.salt)
         nodes = list(chunks_after(chain_root, tokens))
@@ -108,13 +110,13 @@ class Tenant:
         nodes += tails_after(nodes[-1].hash if nodes else chain_root, tokens[covered:], covered)[-1:]
         return [self._chunk(node, tokens[node.start : node.end], groups, seed) for node in nodes]
 
-    def ids(self, *chunks: pb.Chunk) -> list[pb.ChunkId]:
-        return [pb.ChunkId(fingerprint=self.fingerprint, hash=chunk.hash) for chunk in chunks]
+    def ids(self, *chunks: chunks_pb2.Chunk) -> list[chunks_pb2.ChunkId]:
+        return [chunks_pb2.ChunkId(fingerprint=self.fingerprint, hash=chunk.hash) for chunk in chunks]
 
-    def lookup(self, tokens: Sequence[int], after: pb.Chunk | None = None) -> pb.LookupRequest:
+    def lookup(self, tokens: Sequence[int], after: chunks_pb2.Chunk | None = None) -> chunks_pb2.LookupRequest:
         """Return a request for a whole sequence, or for the part that follows the chunk `after`."""
         start = after.end if after else 0
-        return pb.LookupRequest(
+        return chunks_pb2.LookupRequest(
             fingerprint=self.fingerprint,
             tenant_salt=self.salt,
             after=after.hash if after else "",
@@ -123,16 +125,20 @@ class Tenant:
         )
 
     def replica_update(
-        self, chunk_hash: str, volume_id: str, state: pb.ReplicaState = pb.REPLICA_STATE_READY, group: str = FULL
-    ) -> pb.ReplicaUpdate:
-        replica = pb.Replica(volume_id=volume_id, group=group, state=state, content_id="cd" * 32)
-        return pb.ReplicaUpdate(fingerprint=self.fingerprint, hash=chunk_hash, replica=replica)
+        self,
+        chunk_hash: str,
+        volume_id: str,
+        state: chunks_pb2.ReplicaState = chunks_pb2.REPLICA_STATE_READY,
+        group: str = FULL,
+    ) -> chunks_pb2.ReplicaUpdate:
+        replica = chunks_pb2.Replica(volume_id=volume_id, group=group, state=state, content_id="cd" * 32)
+        return chunks_pb2.ReplicaUpdate(fingerprint=self.fingerprint, hash=chunk_hash, replica=replica)
 
-    def demand(self, chunk_hash: str, volume_id: str, priority: int = 0) -> pb.Demand:
-        return pb.Demand(fingerprint=self.fingerprint, hash=chunk_hash, volume_id=volume_id, priority=priority)
+    def demand(self, chunk_hash: str, volume_id: str, priority: int = 0) -> chunks_pb2.Demand:
+        return chunks_pb2.Demand(fingerprint=self.fingerprint, hash=chunk_hash, volume_id=volume_id, priority=priority)
 
-    def _chunk(self, node: Node, tokens: Sequence[int], groups: Sequence[str], seed: int) -> pb.Chunk:
-        chunk = pb.Chunk(
+    def _chunk(self, node: Node, tokens: Sequence[int], groups: Sequence[str], seed: int) -> chunks_pb2.Chunk:
+        chunk = chunks_pb2.Chunk(
             hash=node.hash,
             parent=node.parent,
             start=node.start,

@@ -8,7 +8,7 @@ from functools import cache
 
 from prometheus_client import CollectorRegistry
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.service.errors import ServiceError
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.etcd.transaction import Put
@@ -34,7 +34,7 @@ _METRICS = CatalogMetrics(CollectorRegistry())
 
 
 @cache
-def chain_of(sequence: str, tenant: int = 0, seed: int = 0) -> tuple[pb.Chunk, ...]:
+def chain_of(sequence: str, tenant: int = 0, seed: int = 0) -> tuple[chunks_pb2.Chunk, ...]:
     """Return the chunks of one of `SEQUENCES`. They are shared between tests and must not be modified."""
     return tuple(TENANTS[tenant].chain(SEQUENCES[sequence], seed=seed))
 
@@ -92,43 +92,50 @@ class MemoryCatalog:
         servicer.endpoint_watcher._volumes = frozenset(self.claimed)
         return servicer
 
-    def upload(self, chunks: Sequence[pb.Chunk]) -> None:
+    def upload(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         for tenant in TENANTS:
             for key in object_keys(chunk for chunk in chunks if chunk.owner == tenant.owner):
                 self.objects.setdefault(key, MemoryObject(tenant.bodies[key], self.now_ms))
 
-    async def publish(self, chunks: Sequence[pb.Chunk], volume_id: str = "", hook: Hook = no_hook) -> bool:
+    async def publish(self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = "", hook: Hook = no_hook) -> bool:
         """Return whether the catalog accepted the chunks."""
-        request = pb.PublishRequest(fingerprint=FINGERPRINT, chunks=chunks, volume_id=volume_id)
+        request = chunks_pb2.PublishRequest(fingerprint=FINGERPRINT, chunks=chunks, volume_id=volume_id)
         try:
             await self.process(hook).publisher.publish(request)
         except ServiceError:
             return False
         return True
 
-    async def checkpoint(self, chunks: Sequence[pb.Chunk], volume_id: str = "") -> None:
+    async def checkpoint(self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = "") -> None:
         """Upload and publish the chunks, which must succeed."""
         self.upload(chunks)
         assert await self.publish(chunks, volume_id)
 
-    async def collect(self, hook: Hook = no_hook, *, dry_run: bool = False) -> pb.CollectGarbageResponse:
-        return await job_result(self.process(hook).collector.collect(pb.CollectGarbageRequest(dry_run=dry_run)))
+    async def collect(self, hook: Hook = no_hook, *, dry_run: bool = False) -> maintenance_pb2.CollectGarbageResponse:
+        return await job_result(
+            self.process(hook).collector.collect(maintenance_pb2.CollectGarbageRequest(dry_run=dry_run))
+        )
 
-    async def purge(self, tenant: int, include_pinned: bool = False, hook: Hook = no_hook) -> pb.PurgeResponse:
-        request = pb.PurgeRequest(owner=TENANTS[tenant].owner, include_pinned=include_pinned)
+    async def purge(
+        self, tenant: int, include_pinned: bool = False, hook: Hook = no_hook
+    ) -> maintenance_pb2.PurgeResponse:
+        request = maintenance_pb2.PurgeRequest(owner=TENANTS[tenant].owner, include_pinned=include_pinned)
         return await job_result(self.process(hook).collector.purge(request))
 
-    async def pin(self, chunk: pb.Chunk) -> None:
-        await self.process().pins.pin(pb.PinRequest(chunks=TENANTS[0].ids(chunk)))
+    async def pin(self, chunk: chunks_pb2.Chunk) -> None:
+        await self.process().pins.pin(chunks_pb2.PinRequest(chunks=TENANTS[0].ids(chunk)))
 
-    async def unpin(self, chunk: pb.Chunk) -> None:
-        await self.process().pins.unpin(pb.UnpinRequest(chunks=TENANTS[0].ids(chunk)))
+    async def unpin(self, chunk: chunks_pb2.Chunk) -> None:
+        await self.process().pins.unpin(chunks_pb2.UnpinRequest(chunks=TENANTS[0].ids(chunk)))
 
-    async def use(self, chunk: pb.Chunk) -> None:
-        await self.process().usage.record(pb.RecordUseRequest(chunks=TENANTS[0].ids(chunk)))
+    async def use(self, chunk: chunks_pb2.Chunk) -> None:
+        await self.process().usage.record(chunks_pb2.RecordUseRequest(chunks=TENANTS[0].ids(chunk)))
 
-    def chunks(self) -> dict[str, pb.Chunk]:
-        return {last_part(kv.key): pb.Chunk.FromString(kv.value) for kv in self.etcd.under(self.keys.records("chunks"))}
+    def chunks(self) -> dict[str, chunks_pb2.Chunk]:
+        return {
+            last_part(kv.key): chunks_pb2.Chunk.FromString(kv.value)
+            for kv in self.etcd.under(self.keys.records("chunks"))
+        }
 
     def hashes_with(self, kind: ChunkRecordKind) -> set[str]:
         """Return the chunk hashes that have a record of this kind."""

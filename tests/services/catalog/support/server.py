@@ -12,8 +12,7 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, maintenance_pb2, registration_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.service.channel import open_channel
 from segue.service.errors import read_error
@@ -86,9 +85,9 @@ class RunningCatalog:
         await self.wait_for_workers("w")
         return Tenant(model.fingerprint, bucket=self.settings.s3_bucket, valid_objects=True)
 
-    async def wait_for_workers(self, *workers: str, epoch: int | None = None) -> pb.EndpointMap:
+    async def wait_for_workers(self, *workers: str, epoch: int | None = None) -> registration_pb2.EndpointMap:
         """Return the first endpoint map with exactly these workers, one of which has `epoch` if that is given."""
-        stream = self.stub.WatchEndpoints(pb.WatchEndpointsRequest(), timeout=TIMEOUT_S)
+        stream = self.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest(), timeout=TIMEOUT_S)
         try:
             while True:
                 endpoint_map = await stream.read()
@@ -98,40 +97,44 @@ class RunningCatalog:
         finally:
             stream.cancel()
 
-    async def wait_for_demands(self, condition: Callable[[pb.DemandMap], object]) -> pb.DemandMap:
+    async def wait_for_demands(self, condition: Callable[[chunks_pb2.DemandMap], object]) -> chunks_pb2.DemandMap:
         """Return the first demand map of `VOLUME` that satisfies `condition`."""
-        stream = self.stub.WatchDemands(pb.WatchDemandsRequest(volume_id=VOLUME), timeout=TIMEOUT_S)
+        stream = self.stub.WatchDemands(chunks_pb2.WatchDemandsRequest(volume_id=VOLUME), timeout=TIMEOUT_S)
         try:
             return await read_until(stream, condition)
         finally:
             stream.cancel()
 
-    async def write_records(self, tenant: Tenant, chunks: Sequence[pb.Chunk]) -> None:
+    async def write_records(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Write chunk records straight to etcd, without validation and without objects."""
         puts = [Put(self.keys.chunk(tenant.fingerprint, chunk.hash), encode_proto(chunk)) for chunk in chunks]
         for batch in batched(puts, MAX_OPERATIONS):
             await self.etcd.transact(success=batch)
 
-    async def upload(self, tenant: Tenant, chunks: Sequence[pb.Chunk]) -> None:
+    async def upload(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         await gather(self.store.put(key, tenant.bodies[key]) for key in object_keys(chunks))
 
-    async def publish(self, tenant: Tenant, chunks: Sequence[pb.Chunk], volume_id: str = "") -> list[pb.Published]:
-        request = pb.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, volume_id=volume_id)
+    async def publish(
+        self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = ""
+    ) -> list[chunks_pb2.Published]:
+        request = chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, volume_id=volume_id)
         return list((await self.stub.Publish(request)).chunks)
 
-    async def checkpoint(self, tenant: Tenant, tokens: Sequence[int], volume_id: str = "") -> list[pb.Chunk]:
+    async def checkpoint(self, tenant: Tenant, tokens: Sequence[int], volume_id: str = "") -> list[chunks_pb2.Chunk]:
         """Upload and publish the chunks of a sequence, as a worker does."""
         chunks = tenant.chain(tokens)
         await self.upload(tenant, chunks)
         await self.publish(tenant, chunks, volume_id)
         return chunks
 
-    async def collect(self, dry_run: bool = False) -> pb.CollectGarbageResponse:
-        return await job_result(self.stub.CollectGarbage(pb.CollectGarbageRequest(dry_run=dry_run)))
+    async def collect(self, dry_run: bool = False) -> maintenance_pb2.CollectGarbageResponse:
+        return await job_result(self.stub.CollectGarbage(maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)))
 
-    async def chunks(self) -> dict[str, pb.ListedChunk]:
+    async def chunks(self) -> dict[str, chunks_pb2.ListedChunk]:
         """Return the first page of published chunks by hash."""
-        return {listed.chunk.hash: listed for listed in (await self.stub.ListChunks(pb.ListChunksRequest())).chunks}
+        return {
+            listed.chunk.hash: listed for listed in (await self.stub.ListChunks(chunks_pb2.ListChunksRequest())).chunks
+        }
 
     async def objects(self) -> set[str]:
         """Return the keys in the bucket, except for the ownership marker."""
@@ -143,7 +146,7 @@ class RunningCatalog:
         for listed in chunks.values():
             assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
             assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
-        pins = (await self.stub.ListPins(pb.ListPinsRequest())).pins
+        pins = (await self.stub.ListPins(chunks_pb2.ListPinsRequest())).pins
         assert set(hashes(pins)) <= set(chunks), "a pinned chunk was removed"
 
 
@@ -184,11 +187,11 @@ async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCat
         await store.close()
 
 
-def listed_epochs(endpoint_map: pb.EndpointMap) -> dict[str, int]:
+def listed_epochs(endpoint_map: registration_pb2.EndpointMap) -> dict[str, int]:
     return {endpoint.worker: endpoint.epoch for endpoint in endpoint_map.endpoints}
 
 
-def found_hashes(response: pb.LookupResponse) -> list[str]:
+def found_hashes(response: chunks_pb2.LookupResponse) -> list[str]:
     """Return the hashes of a lookup's full chunks and tail."""
     return [entry.chunk.hash for entry in (*response.entries, response.tail) if entry.HasField("chunk")]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, router_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2, responses_pb2, router_pb2_grpc
 from segue.contracts.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, Usage
 from segue.contracts.v1.router_pb2 import (
     AttachMessage,
@@ -230,27 +230,27 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self._server: grpc.aio.Server | None = None
 
     async def ListModels(
-        self, request: catalog_pb2.ListModelsRequest, context: object
-    ) -> catalog_pb2.ListModelsResponse:
+        self, request: registration_pb2.ListModelsRequest, context: object
+    ) -> registration_pb2.ListModelsResponse:
         self.call_count += 1
-        model = catalog_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
-        names = [catalog_pb2.ServedName(name=name, fingerprints=[model.fingerprint]) for name in self.names]
-        return catalog_pb2.ListModelsResponse(names=names, models=[model])
+        model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
+        names = [registration_pb2.ServedName(name=name, fingerprints=[model.fingerprint]) for name in self.names]
+        return registration_pb2.ListModelsResponse(names=names, models=[model])
 
-    async def PutResponse(self, request: Any, context: Any) -> catalog_pb2.PutResponseResponse:
+    async def PutResponse(self, request: Any, context: Any) -> responses_pb2.PutResponseResponse:
         await self._require_store(context)
         self.responses[request.owner, request.id] = request.body
-        return catalog_pb2.PutResponseResponse(stored=True)
+        return responses_pb2.PutResponseResponse(stored=True)
 
-    async def GetResponse(self, request: Any, context: Any) -> catalog_pb2.GetResponseResponse:
+    async def GetResponse(self, request: Any, context: Any) -> responses_pb2.GetResponseResponse:
         await self._require_store(context)
         if (request.owner, request.id) not in self.responses:
             await context.abort(grpc.StatusCode.NOT_FOUND, "not stored")
-        return catalog_pb2.GetResponseResponse(body=self.responses[request.owner, request.id])
+        return responses_pb2.GetResponseResponse(body=self.responses[request.owner, request.id])
 
-    async def DeleteResponse(self, request: Any, context: Any) -> catalog_pb2.DeleteResponseResponse:
+    async def DeleteResponse(self, request: Any, context: Any) -> responses_pb2.DeleteResponseResponse:
         await self._require_store(context)
-        return catalog_pb2.DeleteResponseResponse(removed=bool(self.responses.pop((request.owner, request.id), None)))
+        return responses_pb2.DeleteResponseResponse(removed=bool(self.responses.pop((request.owner, request.id), None)))
 
     async def _require_store(self, context: Any) -> None:
         if not self.store_available:

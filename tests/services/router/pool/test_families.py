@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2, router_pb2
+from segue.contracts.v1 import registration_pb2, router_pb2
 from segue.controller.discovery import Rejection
 from segue.pool.inventory import Contour
 from segue.tunnel import Registry
@@ -34,9 +34,9 @@ class DualStackWorker(ScriptedWorker):
         self._servers: dict[str, grpc.aio.Server] = {}
         self._ports = dict.fromkeys(LOOPBACK, 0)
 
-    def endpoint_for(self, family: str) -> catalog_pb2.Endpoint:
+    def endpoint_for(self, family: str) -> registration_pb2.Endpoint:
         """Return the endpoint map entry for one family."""
-        return catalog_pb2.Endpoint(
+        return registration_pb2.Endpoint(
             worker=self.name, epoch=self.epoch, address=f"{LOOPBACK[family]}:{self._ports[family]}", family=family,
             models=[FINGERPRINT],
         )  # fmt: skip

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import ErrorDelivery, StatusCode
 from segue.service.access import Role
 from segue.tunnel import CloseReason
@@ -98,7 +98,7 @@ async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served:
         running(pool={"no_coverage": "direct"}, max_attempts=2, identity=authority, offer_timeout_ms=20_000) as harness,
     ):
         await harness.catalog.put(
-            catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
+            registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
         await eventually(lambda: bool(harness.router.endpoints.endpoints), "listed")
         stream = await harness.ingress.submit(request(8, 5))

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2, router_pb2
+from segue.contracts.v1 import registration_pb2, router_pb2
 from segue.controller.discovery import Rejection
 from segue.controller.protocol import ErrorDelivery, StatusCode
 from segue.controller.router.effects import Outcome
@@ -404,7 +404,7 @@ async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
         direct_only_worker() as (worker, address),
         running(pool={"no_coverage": "direct"}, offer_timeout_ms=20_000) as harness,
     ):
-        endpoint = catalog_pb2.Endpoint(
+        endpoint = registration_pb2.Endpoint(
             worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT], volume_id="n9"
         )
         await harness.catalog.put(endpoint)
@@ -421,7 +421,7 @@ async def test_direct_call_skips_a_drained_worker() -> None:
         direct_only_worker() as (worker, address),
         running(pool={"no_coverage": "direct"}, offer_timeout_ms=20_000) as harness,
     ):
-        endpoint = catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
+        endpoint = registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         await harness.catalog.put(endpoint)
         message = router_pb2.DrainEndpointRequest(worker="w9")
 
@@ -452,7 +452,7 @@ async def test_held_requests_react_to_policy_and_map_changes() -> None:
         stream = await harness.ingress.submit(request(8, 5))
         await eventually(lambda: len(harness.router.uncovered) == 1, "held because the map is empty")
         await harness.catalog.put(
-            catalog_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
+            registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )
         await stream.completed(5)
 

@@ -9,19 +9,18 @@ from contextlib import asynccontextmanager
 import grpc
 
 from segue.continuation.chain import chunks_after, root, tails_after
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
 from tests.services.router.support.pki import bind
 
 FINGERPRINT = "ab" * 32
-GROUP = pb.LayerGroup(name="full-kv1-d4-float32", layers=[0], kv_heads=1, head_dim=4, dtype="float32")
+GROUP = registration_pb2.LayerGroup(name="full-kv1-d4-float32", layers=[0], kv_heads=1, head_dim=4, dtype="float32")
 CONTEXT = 8_192
 
 
-def model(fingerprint: str = FINGERPRINT, **overrides: object) -> pb.Model:
+def model(fingerprint: str = FINGERPRINT, **overrides: object) -> registration_pb2.Model:
     fields = {"fingerprint": fingerprint, "groups": [GROUP], "chunk_tokens": 256, "max_context": CONTEXT}
-    return pb.Model(**{**fields, **overrides})  # type: ignore[arg-type]
+    return registration_pb2.Model(**{**fields, **overrides})  # type: ignore[arg-type]
 
 
 class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
@@ -29,14 +28,14 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self.names: dict[str, list[pb.Model]] = {"m": [model()]}
-        self.endpoints: dict[str, pb.Endpoint] = {}
-        self.chunks: dict[str, pb.ChunkEntry] = {}
-        self.lookups: list[pb.LookupRequest] = []
+        self.names: dict[str, list[registration_pb2.Model]] = {"m": [model()]}
+        self.endpoints: dict[str, registration_pb2.Endpoint] = {}
+        self.chunks: dict[str, chunks_pb2.ChunkEntry] = {}
+        self.lookups: list[chunks_pb2.LookupRequest] = []
         self.lookup_gate = asyncio.Event()
         """Clear this to block lookups."""
         self.lookup_gate.set()
-        self.decisions: list[pb.DecisionRecord] = []
+        self.decisions: list[decisions_pb2.DecisionRecord] = []
         self.append_error: grpc.StatusCode | None = None
         self.appends = 0
         """The number of AppendDecisions calls, including failed ones."""
@@ -47,29 +46,33 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self._changed = asyncio.Condition()
         self._server: grpc.aio.Server | None = None
 
-    async def WatchEndpoints(self, request: pb.WatchEndpointsRequest, context: object) -> AsyncIterator[pb.EndpointMap]:
+    async def WatchEndpoints(
+        self, request: registration_pb2.WatchEndpointsRequest, context: object
+    ) -> AsyncIterator[registration_pb2.EndpointMap]:
         self.watchers += 1
         try:
             while True:
                 revision = self.revision
                 endpoints = [self.endpoints[name] for name in sorted(self.endpoints)]
-                yield pb.EndpointMap(endpoints=endpoints, hash=repr(endpoints), revision=revision)
+                yield registration_pb2.EndpointMap(endpoints=endpoints, hash=repr(endpoints), revision=revision)
                 async with self._changed:
                     await self._changed.wait_for(lambda last=revision: self.revision != last)
         finally:
             self.watchers -= 1
 
-    async def ResolveName(self, request: pb.ResolveNameRequest, context: grpc.aio.ServicerContext) -> object:
+    async def ResolveName(
+        self, request: registration_pb2.ResolveNameRequest, context: grpc.aio.ServicerContext
+    ) -> object:
         if request.name not in self.names:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such name")
-        return pb.ResolveNameResponse(models=self.names[request.name], revision=self.revision)
+        return registration_pb2.ResolveNameResponse(models=self.names[request.name], revision=self.revision)
 
-    async def Lookup(self, request: pb.LookupRequest, context: object) -> pb.LookupResponse:
+    async def Lookup(self, request: chunks_pb2.LookupRequest, context: object) -> chunks_pb2.LookupResponse:
         self.lookups.append(request)
         await self.lookup_gate.wait()
         parent = request.after or root(request.fingerprint, request.tenant_salt)
         tokens = list(request.tokens)
-        response = pb.LookupResponse(revision=self.revision)
+        response = chunks_pb2.LookupResponse(revision=self.revision)
         end = request.start
         for node in chunks_after(parent, tokens, request.start):
             if node.hash not in self.chunks:
@@ -83,15 +86,15 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         return response
 
     async def AppendDecisions(
-        self, request: pb.AppendDecisionsRequest, context: grpc.aio.ServicerContext
-    ) -> pb.AppendDecisionsResponse:
+        self, request: decisions_pb2.AppendDecisionsRequest, context: grpc.aio.ServicerContext
+    ) -> decisions_pb2.AppendDecisionsResponse:
         self.appends += 1
         if self.append_error is not None:
             await context.abort(self.append_error, "scripted")
         self.decisions += request.records
-        return pb.AppendDecisionsResponse(key="k", size=1, revision=self.revision)
+        return decisions_pb2.AppendDecisionsResponse(key="k", size=1, revision=self.revision)
 
-    async def put(self, endpoint: pb.Endpoint) -> None:
+    async def put(self, endpoint: registration_pb2.Endpoint) -> None:
         self.endpoints[endpoint.worker] = endpoint
         await self.notify_watchers()
 
@@ -104,7 +107,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             self.revision += 1
             self._changed.notify_all()
 
-    def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[pb.ChunkEntry]:
+    def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[chunks_pb2.ChunkEntry]:
         """Record the full chunks and longest tail of `tokens` as stored, with a replica on volume `node` if given."""
         base = root(FINGERPRINT, salt)
         links = list(chunks_after(base, tokens))
@@ -112,8 +115,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         links += tails_after(links[-1].hash if links else base, tokens[end:], end)[-1:]
         entries = []
         for link in links:
-            receipt = pb.Receipt(group=GROUP.name, bucket="b", key=link.hash, size=1_000, content_id="cd" * 32)
-            chunk = pb.Chunk(
+            receipt = chunks_pb2.Receipt(group=GROUP.name, bucket="b", key=link.hash, size=1_000, content_id="cd" * 32)
+            chunk = chunks_pb2.Chunk(
                 hash=link.hash,
                 parent=link.parent,
                 start=link.start,
@@ -121,8 +124,10 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                 receipts=[receipt],
                 tail=link.is_tail,
             )
-            replica = pb.Replica(volume_id=node, group=GROUP.name, state=pb.ReplicaState.REPLICA_STATE_READY)
-            self.chunks[link.hash] = pb.ChunkEntry(chunk=chunk, replicas=[replica] if node else [])
+            replica = chunks_pb2.Replica(
+                volume_id=node, group=GROUP.name, state=chunks_pb2.ReplicaState.REPLICA_STATE_READY
+            )
+            self.chunks[link.hash] = chunks_pb2.ChunkEntry(chunk=chunk, replicas=[replica] if node else [])
             entries.append(self.chunks[link.hash])
         return entries
 

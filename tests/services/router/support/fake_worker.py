@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2
+from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import (
     Cancel,
     DeclineReason,
@@ -169,8 +169,8 @@ class ScriptedWorker:
         return f"127.0.0.1:{self._port}"
 
     @property
-    def endpoint(self) -> catalog_pb2.Endpoint:
-        return catalog_pb2.Endpoint(
+    def endpoint(self) -> registration_pb2.Endpoint:
+        return registration_pb2.Endpoint(
             worker=self.name,
             epoch=self.epoch,
             address=self.address,

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from segue.continuation.chain import TAIL_TOKENS
-from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc, worker_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
 from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
 from segue.controller.protocol import (
     AssignmentId,
@@ -138,7 +138,7 @@ class ModelWorker(Worker):
     async def lookup(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         """Return a turn's stored chunks. Their replicas are left out, so that no restore uses a peer by accident."""
         fingerprint, salt = self.engine.describe().model.fingerprint, turn.request.tenant_salt
-        request = catalog_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
+        request = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
         response = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*response.entries, *([response.tail] if response.HasField("tail") else [])]
         return tuple(replace(from_proto(ChunkEntry, entry), replicas=()) for entry in entries)

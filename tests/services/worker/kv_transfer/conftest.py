@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.s3.settings import S3Config
 from tests.services.catalog.support.server import catalog_settings, running_catalog
@@ -40,7 +40,7 @@ async def catalog(etcd_server, s3_server):
 async def model(catalog) -> Model:
     """A model that is registered in the catalog."""
     model = Model()
-    endpoint = pb.Endpoint(worker="registrar", address="127.0.0.1:1", family="ipv4")
+    endpoint = registration_pb2.Endpoint(worker="registrar", address="127.0.0.1:1", family="ipv4")
     await catalog.stub.Register(model.registration(endpoint), timeout=TIMEOUT_S)
     return model
 

@@ -13,7 +13,7 @@ import pytest
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.keys import parse_key
 from segue.continuation.objects import open_by_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2, registration_pb2
 from tests.services.worker.kv_transfer.support import crash_server
 from tests.services.worker.kv_transfer.support.crash_server import OBJECTS, TOKENS
 from tests.support.paths import REPO_ROOT
@@ -62,7 +62,7 @@ def verify_records(chunks, bucket, folder) -> tuple[int, int]:
         (listed.chunk.hash, replica.group, replica.content_id)
         for listed in chunks
         for replica in listed.replicas
-        if replica.volume_id == volume_id and replica.state == pb.REPLICA_STATE_READY
+        if replica.volume_id == volume_id and replica.state == chunks_pb2.REPLICA_STATE_READY
     }
     assert ready <= {(key.hash, key.group, key.content_id) for key in on_ssd}
     return len(receipts), len(ready)
@@ -74,7 +74,9 @@ async def test_a_crash_leaves_consistent_records_and_a_restart_finishes_the_work
 ):
     folder = tmp_path / "victim"
     with closing(SsdTier(folder, cap=1 << 30)) as ssd:
-        endpoint = pb.Endpoint(worker="victim", address="127.0.0.1:1", family="ipv4", volume_id=ssd.volume_id)
+        endpoint = registration_pb2.Endpoint(
+            worker="victim", address="127.0.0.1:1", family="ipv4", volume_id=ssd.volume_id
+        )
     await catalog.stub.Register(model.registration(endpoint))
     hashes = {token_range.hash for token_range in model.ranges(TOKENS)}
     if operation == "promote":
@@ -84,10 +86,10 @@ async def test_a_crash_leaves_consistent_records_and_a_restart_finishes_the_work
     async def run_worker(crash) -> int:
         if operation == "promote":
             demands = [
-                pb.Demand(fingerprint=model.fingerprint, hash=chunk_hash, volume_id=endpoint.volume_id)
+                chunks_pb2.Demand(fingerprint=model.fingerprint, hash=chunk_hash, volume_id=endpoint.volume_id)
                 for chunk_hash in hashes
             ]
-            await catalog.stub.SetDemands(pb.SetDemandsRequest(demands=demands))
+            await catalog.stub.SetDemands(chunks_pb2.SetDemandsRequest(demands=demands))
         return await run_child(
             operation=operation,
             crash=crash,

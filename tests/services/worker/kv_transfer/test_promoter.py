@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from segue.chunks.errors import AbortedError
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.controller.protocol import Tier
 from segue.controller.wire.convert import to_proto
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
@@ -18,8 +18,8 @@ from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT
 
 async def demand(worker, entries, priority: int = 0) -> None:
     common = {"fingerprint": worker.model.fingerprint, "volume_id": worker.storage.volume_id, "priority": priority}
-    demands = [pb.Demand(hash=entry.chunk.hash, **common) for entry in entries]
-    await worker.catalog.SetDemands(pb.SetDemandsRequest(demands=demands), timeout=TIMEOUT_S)
+    demands = [chunks_pb2.Demand(hash=entry.chunk.hash, **common) for entry in entries]
+    await worker.catalog.SetDemands(chunks_pb2.SetDemandsRequest(demands=demands), timeout=TIMEOUT_S)
 
 
 @pytest.fixture
@@ -117,10 +117,10 @@ async def test_obsolete_and_malformed_demands_copy_nothing(start_worker, model, 
     malformed.receipts[0].key = "not a key"
     malformed.receipts[1].key = stored[1].chunk.receipts[1].key
     demands = [
-        pb.Demand(fingerprint=model.fingerprint, hash=malformed.hash, chunk=malformed),
-        pb.Demand(fingerprint=model.fingerprint, hash="ab" * 32),
+        chunks_pb2.Demand(fingerprint=model.fingerprint, hash=malformed.hash, chunk=malformed),
+        chunks_pb2.Demand(fingerprint=model.fingerprint, hash="ab" * 32),
     ]
-    worker.storage.promoter.update(pb.DemandMap(demands=demands))
+    worker.storage.promoter.update(chunks_pb2.DemandMap(demands=demands))
     await until(lambda: worker.counts.placement.failed == worker.counts.placement.obsolete == 1)
     assert not worker.ssd.objects()
 
@@ -141,8 +141,8 @@ async def test_only_removed_chunks_are_deleted_and_the_confirmation_is_retried(
     worker = await start_worker(ram_bytes=RAM_BYTES)
     tail = (await worker.save())[-1].chunk
     others = {key for key in worker.ssd.objects() if key.hash != tail.hash}
-    removal = pb.Removal(fingerprint=model.fingerprint, owner=tail.owner, hash=tail.hash)
-    worker.storage.promoter.update(pb.DemandMap(removals=[removal]))
+    removal = chunks_pb2.Removal(fingerprint=model.fingerprint, owner=tail.owner, hash=tail.hash)
+    worker.storage.promoter.update(chunks_pb2.DemandMap(removals=[removal]))
     await until(lambda: confirmed == [(model.fingerprint, tail.hash)])
     assert set(worker.ssd.objects()) == set(worker.ram.objects()) == others
     assert worker.counts.placement.removed == 4

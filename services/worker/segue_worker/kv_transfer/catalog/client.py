@@ -11,8 +11,7 @@ from typing import TypeVar, cast
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import Chunk
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import read_error
@@ -71,12 +70,12 @@ class CatalogClient:
         """Look up consecutive chunks, and return the layer groups present in S3 by hash. Unknown chunks are omitted."""
         first = chain[0]
         # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
-        request = pb.LookupRequest(
+        request = chunks_pb2.LookupRequest(
             fingerprint=first.fingerprint, after=first.parent, start=first.start, verify_objects=True
         )
         for token_range in chain:
             request.tokens.extend(token_range.tokens)
-        reply: pb.LookupResponse = await self._call(self._stub.Lookup, request)
+        reply: chunks_pb2.LookupResponse = await self._call(self._stub.Lookup, request)
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
 
@@ -88,38 +87,40 @@ class CatalogClient:
             chunks: The chunks, parents first.
             volume_id: An SSD that holds a replica of every one of their objects, or empty.
         """
-        messages = [cast(pb.Chunk, to_proto(chunk)) for chunk in chunks]
-        request = pb.PublishRequest(fingerprint=fingerprint, volume_id=volume_id, chunks=messages)
+        messages = [cast(chunks_pb2.Chunk, to_proto(chunk)) for chunk in chunks]
+        request = chunks_pb2.PublishRequest(fingerprint=fingerprint, volume_id=volume_id, chunks=messages)
         await self._call(self._stub.Publish, request)
 
-    async def set_replicas(self, updates: Sequence[pb.ReplicaUpdate]) -> frozenset[str]:
+    async def set_replicas(self, updates: Sequence[chunks_pb2.ReplicaUpdate]) -> frozenset[str]:
         """Record replica states. Return the hashes of unknown chunks, whose updates the catalog ignored."""
-        reply: pb.SetReplicaResponse = await self._call(self._stub.SetReplica, pb.SetReplicaRequest(updates=updates))
+        reply: chunks_pb2.SetReplicaResponse = await self._call(
+            self._stub.SetReplica, chunks_pb2.SetReplicaRequest(updates=updates)
+        )
         return frozenset(reply.unknown)
 
     async def record_use(self, chunks: Iterable[ChunkId]) -> None:
         """Mark chunks as recently used, which protects them from garbage collection."""
-        await self._call(self._stub.RecordUse, pb.RecordUseRequest(chunks=_chunk_ids(chunks)))
+        await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(chunks=_chunk_ids(chunks)))
 
     async def remove_demand(self, volume_id: str, chunk: ChunkId) -> None:
         """Withdraw the request to copy a chunk to an SSD."""
         fingerprint, chunk_hash = chunk
-        demand = pb.DemandId(fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id)
-        await self._call(self._stub.RemoveDemands, pb.RemoveDemandsRequest(demands=[demand]))
+        demand = chunks_pb2.DemandId(fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id)
+        await self._call(self._stub.RemoveDemands, chunks_pb2.RemoveDemandsRequest(demands=[demand]))
 
     async def confirm_removals(self, volume_id: str, chunks: Iterable[ChunkId]) -> None:
         """Confirm that deleted chunks are gone from an SSD."""
-        request = pb.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
+        request = chunks_pb2.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
         await self._call(self._stub.ConfirmRemovals, request)
 
-    async def watch_endpoints(self, on_map: Callable[[pb.EndpointMap], Awaitable[None]]) -> None:
+    async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], Awaitable[None]]) -> None:
         """Deliver the list of registered workers whenever it changes, until cancelled."""
-        open_stream = partial(self._stub.WatchEndpoints, pb.WatchEndpointsRequest())
+        open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)
 
-    async def watch_demands(self, volume_id: str, on_map: Callable[[pb.DemandMap], None]) -> None:
+    async def watch_demands(self, volume_id: str, on_map: Callable[[chunks_pb2.DemandMap], None]) -> None:
         """Deliver the lists of chunks to copy to and delete from an SSD whenever they change, until cancelled."""
-        open_stream = partial(self._stub.WatchDemands, pb.WatchDemandsRequest(volume_id=volume_id))
+        open_stream = partial(self._stub.WatchDemands, chunks_pb2.WatchDemandsRequest(volume_id=volume_id))
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "demands"), backoff=BACKOFF)
 
     async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
@@ -133,8 +134,8 @@ class CatalogClient:
             raise CatalogUnavailableError(details.message, details.retry_after_s) from error
 
 
-def _chunk_ids(chunks: Iterable[ChunkId]) -> list[pb.ChunkId]:
-    return [pb.ChunkId(fingerprint=fingerprint, hash=chunk_hash) for fingerprint, chunk_hash in chunks]
+def _chunk_ids(chunks: Iterable[ChunkId]) -> list[chunks_pb2.ChunkId]:
+    return [chunks_pb2.ChunkId(fingerprint=fingerprint, hash=chunk_hash) for fingerprint, chunk_hash in chunks]
 
 
 def _log_disconnect(watch: str, reason: str) -> None:

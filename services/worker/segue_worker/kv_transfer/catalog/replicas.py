@@ -15,7 +15,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from segue.continuation.keys import ObjectKey
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
 from segue_worker.kv_transfer.metrics import ReplicaCounts
@@ -33,12 +33,14 @@ _ReplicaId = tuple[str, str, str]
 class _Update(NamedTuple):
     volume_id: str
     key: ObjectKey
-    state: pb.ReplicaState
+    state: chunks_pb2.ReplicaState
 
-    def to_proto(self) -> pb.ReplicaUpdate:
+    def to_proto(self) -> chunks_pb2.ReplicaUpdate:
         key = self.key
-        replica = pb.Replica(volume_id=self.volume_id, group=key.group, state=self.state, content_id=key.content_id)
-        return pb.ReplicaUpdate(fingerprint=key.fingerprint, hash=key.hash, replica=replica)
+        replica = chunks_pb2.Replica(
+            volume_id=self.volume_id, group=key.group, state=self.state, content_id=key.content_id
+        )
+        return chunks_pb2.ReplicaUpdate(fingerprint=key.fingerprint, hash=key.hash, replica=replica)
 
 
 class ReplicaReporter:
@@ -52,7 +54,7 @@ class ReplicaReporter:
         self._pending: OrderedDict[_ReplicaId, _Update] = OrderedDict()
         self._has_updates = asyncio.Event()
 
-    def report(self, volume_id: str, key: ObjectKey, state: pb.ReplicaState) -> None:
+    def report(self, volume_id: str, key: ObjectKey, state: chunks_pb2.ReplicaState) -> None:
         """Queue an object's new state, dropping the oldest update if the queue is full. Thread-safe."""
         replica_id = (key.fingerprint, key.hash, key.group)
         with self._lock:

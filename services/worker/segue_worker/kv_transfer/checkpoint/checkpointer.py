@@ -33,7 +33,7 @@ from segue.continuation.chain import CHUNK_TOKENS, plan, root
 from segue.continuation.hashing import tokens_sha256
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import Layout
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.controller.catalog_facts import Chunk, Receipt
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
@@ -265,7 +265,7 @@ class ChunkCheckpointer:
         try:
             objects = await self._capture(token_range) or []
             for key in await _run_on(self._cache_executor, partial(self._store_locally, objects)):
-                self._cache.report_replica(key, pb.REPLICA_STATE_READY)
+                self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
         except Exception as error:
             self._cache.counts.fills_dropped += 1
             log.error("local copy of a durable chunk failed", chunk=token_range.hash, exc_info=error)
@@ -404,7 +404,7 @@ class ChunkCheckpointer:
             return
         if not all_on_ssd:
             for key in on_ssd:
-                self._cache.report_replica(key, pb.REPLICA_STATE_READY)
+                self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
         for checkpoint in batch:
             self._settle(checkpoint, Outcome.PUBLISHED)
 

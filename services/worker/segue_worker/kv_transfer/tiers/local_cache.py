@@ -25,7 +25,7 @@ from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import Layout
 from segue.continuation.objects import open_by_key
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
@@ -85,10 +85,10 @@ class LocalCache:
         with suppress(OSError):  # On a full disk, the tier starts with its default cost estimate.
             self.ssd.probe()
         while self._evicted_while_opening:
-            self.report_replica(self._evicted_while_opening.pop(), pb.REPLICA_STATE_REMOVED)
+            self.report_replica(self._evicted_while_opening.pop(), chunks_pb2.REPLICA_STATE_REMOVED)
         # The previous process may have stopped before it reported its last files.
         for key in self.ssd.objects():
-            self.report_replica(key, pb.REPLICA_STATE_READY)
+            self.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
 
     def _open_ram(self, cap_bytes: int, reload_meter: CostMeter) -> None:
         self.ram = RamTier(
@@ -216,7 +216,7 @@ class LocalCache:
 
     def _store_and_report(self, key: ObjectKey, data: memoryview) -> None:
         if self.store(key, data):
-            self.report_replica(key, pb.REPLICA_STATE_READY)
+            self.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
 
     def _copy_to_ram(self, key: ObjectKey, ssd: SsdTier, ram: RamTier) -> None:
         buffer = ssd.get(key, 0, timeout_s=_IO_TIMEOUT_S)
@@ -228,7 +228,7 @@ class LocalCache:
 
     # --- Advertising the contents ---
 
-    def report_replica(self, key: ObjectKey, state: pb.ReplicaState) -> None:
+    def report_replica(self, key: ObjectKey, state: chunks_pb2.ReplicaState) -> None:
         """Queue a catalog update with the state of an object on this SSD."""
         self._replicas.report(self.volume_id, key, state)
 
@@ -241,9 +241,9 @@ class LocalCache:
             # The tier's constructor is trimming the directory to its capacity, and the volume id is not known yet.
             self._evicted_while_opening.append(key)
         elif other_computations := self.ssd.find(key.fingerprint, key.owner, key.hash, key.group):
-            self.report_replica(other_computations[0], pb.REPLICA_STATE_READY)
+            self.report_replica(other_computations[0], chunks_pb2.REPLICA_STATE_READY)
         else:
-            self.report_replica(key, pb.REPLICA_STATE_REMOVED)
+            self.report_replica(key, chunks_pb2.REPLICA_STATE_REMOVED)
 
 
 def _predict_ms(meter: CostMeter, size: int) -> float:

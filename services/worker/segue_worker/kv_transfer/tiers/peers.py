@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.peer import Peer, PeerClient
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 
@@ -34,7 +34,7 @@ class PeerDirectory:
         """Follow the catalog's list of workers until cancelled."""
         await catalog.watch_endpoints(self._on_endpoint_map)
 
-    def update(self, endpoint_map: pb.EndpointMap) -> list[Peer]:
+    def update(self, endpoint_map: registration_pb2.EndpointMap) -> list[Peer]:
         """Replace all peers, and return those that are new or have restarted."""
         peers: dict[str, Peer] = {}
         added: list[Peer] = []
@@ -49,7 +49,7 @@ class PeerDirectory:
         self._peers = peers
         return added
 
-    async def _on_endpoint_map(self, endpoint_map: pb.EndpointMap) -> None:
+    async def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
         added = self.update(endpoint_map)
         # Heartbeats advertise only measured tiers, so probe new peers until there is a first sample.
         for peer in added[:_MAX_PROBES_PER_UPDATE]:

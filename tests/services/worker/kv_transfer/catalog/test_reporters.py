@@ -4,7 +4,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock
 
 from segue.continuation.keys import ObjectKey
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.transaction import Delete
 from segue_worker.kv_transfer.catalog import replicas, usage
 from segue_worker.kv_transfer.catalog.client import CatalogRefusedError, CatalogUnavailableError
@@ -29,7 +29,7 @@ async def test_replica_records_follow_the_ssd_across_restarts(start_worker):
 
     # Lose the remaining records but keep their files.
     for key in worker.ssd.objects():
-        worker.storage.tiers.local.report_replica(key, pb.REPLICA_STATE_REMOVED)
+        worker.storage.tiers.local.report_replica(key, chunks_pb2.REPLICA_STATE_REMOVED)
     await until_equal(worker.replica_counts, [0] * 5)
     await worker.aclose()
     restarted = await start_worker()
@@ -71,17 +71,17 @@ async def test_a_failed_replica_update_does_not_overwrite_a_newer_one():
     reporter = replicas.ReplicaReporter(client, ReplicaCounts())
 
     def evict_and_fail(updates):
-        reporter.report("volume", KEYS[0], pb.REPLICA_STATE_REMOVED)
+        reporter.report("volume", KEYS[0], chunks_pb2.REPLICA_STATE_REMOVED)
         raise UNAVAILABLE
 
     client.set_replicas.side_effect = evict_and_fail
     for key in KEYS[:2]:
-        reporter.report("volume", key, pb.REPLICA_STATE_READY)
+        reporter.report("volume", key, chunks_pb2.REPLICA_STATE_READY)
     assert not await reporter.flush()
     client.set_replicas.side_effect = [frozenset()]
     assert await reporter.flush()
     sent = [(update.hash, update.replica.state) for update in client.set_replicas.call_args.args[0]]
-    assert sent == [(KEYS[1].hash, pb.REPLICA_STATE_READY), (KEYS[0].hash, pb.REPLICA_STATE_REMOVED)]
+    assert sent == [(KEYS[1].hash, chunks_pb2.REPLICA_STATE_READY), (KEYS[0].hash, chunks_pb2.REPLICA_STATE_REMOVED)]
 
 
 async def test_replica_updates_are_dropped_on_overflow_and_refusal(monkeypatch):
@@ -90,7 +90,7 @@ async def test_replica_updates_are_dropped_on_overflow_and_refusal(monkeypatch):
     client.set_replicas.side_effect = CatalogRefusedError("refused", "")
     reporter = replicas.ReplicaReporter(client, counts)
     for key in KEYS:
-        reporter.report("volume", key, pb.REPLICA_STATE_READY)
+        reporter.report("volume", key, chunks_pb2.REPLICA_STATE_READY)
     assert counts == ReplicaCounts(waiting=2, dropped=1)
     assert await reporter.flush()
     assert counts == ReplicaCounts(dropped=3)

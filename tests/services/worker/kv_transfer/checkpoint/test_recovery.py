@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 import numpy as np
 import pytest
 
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import maintenance_pb2
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_worker.engines.base import GroupKV, JobEnded, RangeCompleted
@@ -166,7 +166,7 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
     if repair:
         # The bucket is shared with other tests, so this catalog cannot claim it.
         monkeypatch.setattr(BucketOwnership, "is_verified", AsyncMock(return_value=True))
-        async for _ in worker.catalog.Repair(pb.RepairRequest(fingerprint=worker.model.fingerprint)):
+        async for _ in worker.catalog.Repair(maintenance_pb2.RepairRequest(fingerprint=worker.model.fingerprint)):
             pass
         assert not await worker.lookup(CHAT)
     assert await serve(worker, CHAT) == 1_000

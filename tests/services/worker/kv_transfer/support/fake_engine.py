@@ -13,7 +13,7 @@ from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain, tenancy
 from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.objects import ObjectView
-from segue.contracts.v1 import catalog_pb2 as pb
+from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import AssignmentId
 from segue.controller.wire.convert import to_proto
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, GroupKV, catalog_groups
@@ -67,8 +67,8 @@ class Model:
             for node in chain.plan(chain.root(self.fingerprint, self.salt), tokens).nodes
         ]
 
-    def registration(self, endpoint: pb.Endpoint) -> pb.RegisterRequest:
-        model = pb.Model(
+    def registration(self, endpoint: registration_pb2.Endpoint) -> registration_pb2.RegisterRequest:
+        model = registration_pb2.Model(
             fingerprint=self.fingerprint,
             groups=[to_proto(group) for group in catalog_groups(self.layout)],
             chunk_tokens=256,
@@ -77,7 +77,7 @@ class Model:
             max_context=32_768,
             vocab_size=512,
         )
-        return pb.RegisterRequest(endpoint=endpoint, models=[model], names=["model"])
+        return registration_pb2.RegisterRequest(endpoint=endpoint, models=[model], names=["model"])
 
 
 class FakeEngine:

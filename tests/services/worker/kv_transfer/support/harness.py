@@ -12,8 +12,7 @@ import grpc
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.layout import needed_chunks
-from segue.contracts.v1 import catalog_pb2 as pb
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, PrefillCost, Tier
 from segue.controller.wire.convert import from_proto
@@ -66,7 +65,7 @@ class StorageWorker:
 
     async def register(self, address: str = "127.0.0.1:1") -> int:
         """Register the worker and return its epoch. Lookups list only the replicas of registered workers."""
-        endpoint = pb.Endpoint(
+        endpoint = registration_pb2.Endpoint(
             worker=self.folder.name, address=address, family="ipv4", volume_id=self.storage.volume_id
         )
         return (await self.catalog.Register(self.model.registration(endpoint), timeout=TIMEOUT_S)).epoch
@@ -98,7 +97,9 @@ class StorageWorker:
         return entries
 
     async def lookup(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
-        request = pb.LookupRequest(fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens)
+        request = chunks_pb2.LookupRequest(
+            fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens
+        )
         reply = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return [from_proto(ChunkEntry, entry) for entry in entries]
@@ -109,7 +110,7 @@ class StorageWorker:
 
     async def demanded_hashes(self) -> list[str]:
         """Return the chunks that the catalog still wants copied to this SSD."""
-        request = pb.ListDemandsRequest(volume_id=self.storage.volume_id)
+        request = chunks_pb2.ListDemandsRequest(volume_id=self.storage.volume_id)
         return [demand.hash for demand in (await self.catalog.ListDemands(request, timeout=TIMEOUT_S)).demands]
 
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
