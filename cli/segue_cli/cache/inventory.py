@@ -1,7 +1,4 @@
-"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
-"""
+"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints."""
 
 from __future__ import annotations
 

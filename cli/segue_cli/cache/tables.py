@@ -2,8 +2,6 @@
 
 Everything is laid out for 80 columns. Fingerprints and owner ids are printed in full, because other commands take them
 as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Check the catalog's chunk records against each other and against the objects in the bucket.
 
 Nothing is changed here. With `--repair`, the catalog removes broken records after checking the bucket itself.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Plots of simulation results: TTFT distributions and worker timelines.
-
-A *lane* is a slot for one sequence in a worker's batch.
-"""
+"""Plots of simulation results: TTFT distributions and worker timelines."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Effects of the router machine that update the routing state (`routing.fleet.Fleet`).
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 Heartbeats lag behind offers. These reports let routing account for work that it has just assigned, and calibrate its
 predictions against measured latency.
 """

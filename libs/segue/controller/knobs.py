@@ -1,7 +1,5 @@
 """Parameters of the router machine, the worker machine and worker discovery.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 These are plain values with defaults. Each service fills some of them from its settings. The parameters of routing are
 in `routing/knobs.py`.
 """

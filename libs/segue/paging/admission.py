@@ -1,15 +1,11 @@
 """Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
 
-If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it
-in place. Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last
-page.
+If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it in place.
+Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last page.
 
 An admitted request never runs out of pages, so there is no preemption. Sliding windows need one extra rule for that.
 A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
 The branch therefore reserves *replacement* pages and hands them to the running request.
-
-A *chunk* is the unit of KV cache in storage, and a `ChunkEntry` is its catalog entry. A *layer group* is a set of
-layers with the same attention window, and has its own pages.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
 
-One assignment (an attempt to run a request) makes these calls:
+One assignment makes these calls:
 
     reserve                                     sets aside pages for the prompt and the longest possible output
     plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix

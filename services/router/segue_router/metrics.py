@@ -1,7 +1,4 @@
-"""The router's Prometheus metrics, all prefixed `segue_router_`. No label identifies a tenant or a request.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""The router's Prometheus metrics, all prefixed `segue_router_`. No label identifies a tenant or a request."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Build the router from its components, start it and shut it down gracefully.
 
-Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. *Attach* is the RPC
-that carries a tunnel, and a *route* is one request on a tunnel. A request is *uncovered* while no connected worker
-serves its model.
+Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. A request is
+*uncovered* while no connected worker serves its model.
 """
 
 from __future__ import annotations

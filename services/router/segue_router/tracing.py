@@ -1,7 +1,5 @@
 """OpenTelemetry spans of the router: `route` covers a whole request, with `plan` and `offer` as its children.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 `route` continues the caller's trace. The context of `offer` is sent to the worker, so the worker's spans appear under
 the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
 

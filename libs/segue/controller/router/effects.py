@@ -1,8 +1,4 @@
-"""Outputs of `RouterMachine`, and the decision records they carry. The interpreter applies them in order.
-
-The *interpreter* does the machine's I/O (`segue_router.interpreter`). An *origin* is its id for one submission of
-a request. An *offer* asks a worker to run one attempt, and the worker may decline it.
-"""
+"""Outputs of `RouterMachine`, with their decision records. `segue_router.interpreter` applies them in order."""
 
 from __future__ import annotations
 

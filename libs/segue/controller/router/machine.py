@@ -1,8 +1,5 @@
 """The router's state machine: it assigns each request to one worker at a time and delivers each token once.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it. An *origin* is the
-number that identifies one submission, since request ids can repeat.
-
 `RouterMachine.handle` takes an event and the time, and returns effects for the interpreter to apply. It does no I/O.
 Each request moves through these phases:
 
@@ -22,7 +19,8 @@ Under overload, freed capacity starts a wake round. Queued requests are planned 
 round, and a request that cannot use the slot passes it on. A new request is planned at once, so that an impossible one
 fails fast, but it then queues behind the requests that already wait.
 
-Whatever workers and the network do, each submission gets:
+Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
+submission gets:
 
 - exactly one final delivery, at its deadline at the latest;
 - consecutive tokens without gaps or repeats, from one attempt at a time;

@@ -1,7 +1,5 @@
 """Flow control for offers: limits the unanswered offers per worker process.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 A worker answers offers one at a time, so an unlimited burst would time out and be offered again, wasting work on both
 sides. When a worker's window is full, further requests for it are held here in fair order. When a slot opens, it is
 reserved for the next held request. That request is planned again, because another worker may have become the better

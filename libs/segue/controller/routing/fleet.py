@@ -1,7 +1,5 @@
 """The router's view of its workers: load, costs and cached prefixes. Times are ms on the router's clock.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 Heartbeats arrive about once a second, which is too slow to reflect a run of routing decisions. So each offer adds
 *assumed load* to its worker at once: its prefill time, its pages and the prefixes it will compute. Assumed load is
 dropped when the assignment ends or when a heartbeat arrives that must include it.

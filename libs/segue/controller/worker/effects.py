@@ -1,8 +1,4 @@
-"""Outputs of `WorkerMachine`: commands for the engine and messages for routers. The interpreter applies them in
-order.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""Outputs of `WorkerMachine`: commands for the engine and messages for routers, to be applied in order."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Inputs of `WorkerMachine`.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 Offers, cancels and lost tunnels come from the network and may be late or duplicated. The other events come from the
 worker's own engine and restore code, and must follow the transition table in `machine`.
 """

@@ -1,9 +1,7 @@
 """The worker's state machine: admission, execution and cancellation of assignments, without I/O.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
-An assignment is one attempt to run a request on this worker. `WorkerMachine.handle` takes an event and the time, and
-returns effects for the interpreter to apply in order. An offer that passes the admission checks goes through:
+`WorkerMachine.handle` takes an event and the time, and returns effects for the interpreter to apply in order. An offer
+that passes the admission checks goes through:
 
     RESERVING -> [RESTORING] -> QUEUED -> [PREFILLING] -> DECODING -> ENDING -> GONE
         |             |___________|____________|_____________|

@@ -1,7 +1,4 @@
-"""Checks which heartbeats a router's discovery registry accepts.
-
-An *epoch* identifies one process of a worker and grows with each restart.
-"""
+"""Checks which heartbeats a router's discovery registry accepts."""
 
 from __future__ import annotations
 

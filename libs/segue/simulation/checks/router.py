@@ -2,8 +2,6 @@
 
 The model knows which requests are live and which attempt of each is active. It can therefore tell whether an event must
 take effect or be ignored, and whether a live request still has something pending that will move it forward.
-
-An *origin* is the number that identifies one submission, since request ids can repeat.
 """
 
 from __future__ import annotations

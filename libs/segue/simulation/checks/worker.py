@@ -1,7 +1,5 @@
 """Checks the worker machine against an independent model that is built only from its events and effects.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
 been cancelled must not send or start anything.
 """

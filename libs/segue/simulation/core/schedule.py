@@ -1,8 +1,6 @@
 """The input of one simulation: a cluster, its requests and its faults. Equal schedules produce identical runs.
 
 Times are logical milliseconds from the start of the run. Routers are named r0, r1 and so on.
-
-A *lane* is a slot for one sequence in a worker's batch.
 """
 
 from __future__ import annotations

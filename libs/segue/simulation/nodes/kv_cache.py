@@ -1,7 +1,4 @@
-"""A simulated worker's KV cache: the production page pool (`segue.paging`) over a checked model of device memory.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""A simulated worker's KV cache: the production page pool (`segue.paging`) over a checked model of device memory."""
 
 from __future__ import annotations
 

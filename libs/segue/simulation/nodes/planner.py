@@ -2,8 +2,6 @@
 
 Like the real planner, it skips the catalog lookup when an idle worker has the prefix on its GPU, and falls back to
 cached chunk facts when the lookup times out.
-
-A *fact* is a record in the catalog.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""A simulated router. It interprets the production router machine, discovery registry and routing state.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""A simulated router. It interprets the production router machine, discovery registry and routing state."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer.
-
-A *variant* is a model with specific weights, KV layout and numerics. Its *fingerprint* is the hash of these.
-"""
+"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Run a generation request on a router, and fail over to another router without breaking the token stream.
 
-Each request is one route (a logical stream) on a multiplexed tunnel to a router. If the route or tunnel breaks, the
+Each request is one route on a tunnel to a router. If the route or tunnel breaks, the
 request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
 Every submission has a `generate` span, which links to the span of the submission before it.
 """

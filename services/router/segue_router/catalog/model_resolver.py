@@ -1,7 +1,6 @@
 """Resolve a served model name to its variants, with a cache that is refreshed in the background.
 
-A variant is one exact build of a model, identified by its fingerprint. Only the first request for a name waits for the
-catalog, so known models keep working during a catalog outage.
+Only the first request for a name waits for the catalog, so known models keep working during a catalog outage.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Send offers to workers and relay their responses to the router's state machine.
 
-An assignment is one attempt to run a request on one worker. It has its own route, a logical stream on a multiplexed
-tunnel. The router sends an `Offer`. The worker sends an `OfferReply` and, if it accepts, `Delta`s with tokens and a
-final `Result`. A route that ends early is reported as `RouteDropped`, so that the request can be retried or resumed.
+Each assignment has its own route on a tunnel to the worker. The router sends an `Offer`. The worker sends an
+`OfferReply` and, if it accepts, `Delta`s with tokens and a final `Result`. A route that ends early is reported as
+`RouteDropped`, so that the request can be retried or resumed.
 """
 
 from __future__ import annotations

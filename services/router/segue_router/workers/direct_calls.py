@@ -1,7 +1,5 @@
 """Run an offer through a dedicated `Worker.Generate` call instead of a tunnel.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
 This is the fallback when no tunnel reaches the worker and the pool's `no_coverage` policy is `direct`.
 """
 

@@ -1,8 +1,6 @@
 """Serves `Worker.Attach`: the long-lived tunnels on which routers send requests.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
-A tunnel multiplexes one *route* per assignment. The first message on a route is the offer, and a cancel may follow.
+A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
 Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages, which
 belong to no route, configure the heartbeats.
 """

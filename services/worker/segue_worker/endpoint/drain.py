@@ -1,7 +1,4 @@
-"""Graceful drain: decline new offers, finish running requests, flush checkpoints, then leave the catalog.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""Graceful drain: decline new offers, finish running requests, flush checkpoints, then leave the catalog."""
 
 from __future__ import annotations
 

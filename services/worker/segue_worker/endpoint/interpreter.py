@@ -1,9 +1,7 @@
 """Connects the worker's state machine to the engine, KV cache storage and callers.
 
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-
-`WorkerMachine` decides what happens to each assignment (one attempt to run a request) but does no I/O. The interpreter
-passes it events and applies the effects that it returns. Everything here runs on the event loop without blocking.
+`WorkerMachine` decides what happens to each assignment but does no I/O. The interpreter passes it events and
+applies the effects that it returns. Everything here runs on the event loop without blocking.
 
 Memory safety rests on one rule: the machine releases a reservation only after `Quiesced`, and the interpreter sends
 `Quiesced` exactly once for each submitted job (on `JobEnded`) or stopped restore.

@@ -1,7 +1,4 @@
-"""The gRPC methods of `segue.v1.Worker`, except `Attach`, which `attach.AttachServer` serves.
-
-An *offer* is a router's proposal that a worker run a request; the worker accepts or declines it.
-"""
+"""The gRPC methods of `segue.v1.Worker`, except `Attach`, which `attach.AttachServer` serves."""
 
 # ruff: noqa: N802 - method names come from worker.proto
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged deltas, and
 messages for a disconnected caller are dropped.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
 """
 
 from __future__ import annotations

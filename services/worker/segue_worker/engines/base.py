@@ -4,7 +4,7 @@ An engine owns the model, the scheduler and the KV cache on the device. The work
 verification and the catalog. The two talk in tokens and token ranges, never in page ids or device tensors, so an engine
 may use any allocator and may run in another process.
 
-One *assignment* (an attempt to run a request on this worker) goes through these calls:
+One assignment goes through these calls:
 
     call                           caller            when
     reserve                        interpreter       an offer arrives

@@ -1,8 +1,7 @@
 """Moves KV cache between the engine and the storage tiers: RAM, SSD, peer workers and S3.
 
-A *chunk* is the KV cache of 256 consecutive tokens, named by a hash of its whole prefix. A shorter last chunk is a
-*tail*. Each layer group of a chunk is stored as one *object*. Two computations of an object can differ in rounding, so
-its key also contains a *content id*, the hash of its bytes. Any of them is valid for a restore.
+Each layer group of a chunk is stored as one object (see `segue.continuation`). Two computations of an object can differ
+in rounding, and thus in content id. Any of them is valid for a restore.
 
 - `base` is the interface that the endpoint uses. `storage` implements it by connecting the parts below, and `null`
   implements it without storing anything.

@@ -1,7 +1,4 @@
-"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass.
-
-A *lane* is a slot for one sequence in a worker's batch.
-"""
+"""The echo engine: real scheduling and paging, with a sleep in place of the forward pass."""
 
 from __future__ import annotations
 

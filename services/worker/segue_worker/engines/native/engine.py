@@ -1,7 +1,4 @@
-"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors.
-
-A *lane* is a slot for one sequence in a worker's batch.
-"""
+"""The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors."""
 
 from __future__ import annotations
 

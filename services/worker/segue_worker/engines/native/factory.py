@@ -1,7 +1,4 @@
-"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache.
-
-The native engine runs Hugging Face models on PyTorch. A *lane* is a slot for one sequence in its batch.
-"""
+"""Build a native engine from the worker's settings: load the model, then size and allocate its KV cache."""
 
 from __future__ import annotations
 

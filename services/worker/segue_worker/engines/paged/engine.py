@@ -1,8 +1,4 @@
-"""The engine interface implemented on a page pool: token ranges are translated to page ids here.
-
-An *assignment* is one attempt to run a request on this worker. A *checkpoint* saves computed KV cache to storage, and a
-*restore* loads it back.
-"""
+"""The engine interface implemented on a page pool: token ranges are translated to page ids here."""
 
 from __future__ import annotations
 

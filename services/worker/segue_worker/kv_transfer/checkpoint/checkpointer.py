@@ -13,8 +13,6 @@ evicted before its capture. A dropped chunk has three more chances:
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
 The event loop only does bookkeeping. Copying, hashing and writing run on low-priority threads.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

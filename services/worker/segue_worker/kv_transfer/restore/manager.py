@@ -1,12 +1,11 @@
 """Owns every restore from start to finish: its task, its retries and its result.
 
-A failed restore costs time but never fails the request, because the engine computes whatever is missing.
+The router's offer lists the stored chunks to restore. A failed restore costs time but never fails the request, because
+the engine computes whatever is missing.
 
 Sliding-window groups load only the chunks near the end of the prefix. When a restore stops early, the window of the
 shorter prefix is therefore still missing. The manager plans again for the position it reached, until a plan succeeds
 or no chunk is left.
-
-An *offer*, a router's proposal that this worker run a request, lists the stored chunks to restore.
 """
 
 from __future__ import annotations

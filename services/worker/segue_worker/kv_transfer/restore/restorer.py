@@ -2,8 +2,6 @@
 
 Fetching runs as far ahead as the memory limit allows, so it overlaps with the copies to the device. The plan ends at
 the last loaded chunk if an object cannot be fetched, the caller stops it, or prefill has become the faster choice.
-
-A chunk is stored as one *object* per layer group. Its *receipts* in the catalog identify the objects in S3.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The state of a running job. A lane is a slot in the batch, which a job keeps from its first step to its last."""
+"""The state of a running job. A job keeps its lane from its first step to its last."""
 
 from __future__ import annotations
 
