@@ -21,7 +21,7 @@ def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("SEGUE_WORKER_VLLM_PYTHON", "SEGUE_WORKER_VLLM_ARGS"):
         monkeypatch.delenv(name, raising=False)
-    for name in ("Makefile", "pyproject.toml", "requirements.lock", "services", "tests"):
+    for name in ("Makefile", "pyproject.toml", "requirements.lock", "benchmarks", "k8s", "services", "tests"):
         Path(name).symlink_to(REPO_ROOT / name)
 
 

@@ -13,14 +13,14 @@ from k8s.check import ROOT
 from k8s.rules import known_variables
 from segue.service.settings import SERVICES
 
-IMAGES = {service: f"services/{service}/Dockerfile" for service in SERVICES} | {
-    "vllm": "services/worker/vllm.Dockerfile"
-}
+IMAGES = dict.fromkeys(SERVICES, "services/Dockerfile") | {"vllm": "services/worker/vllm.Dockerfile"}
 
 
 def instructions(image: str) -> list[str]:
-    """Return a Dockerfile's instructions, without comments and with continuation lines joined."""
-    text = (ROOT / IMAGES[image]).read_text()
+    """Return the instructions that build an image, without comments and with continuation lines joined."""
+    stages = re.split(r"(?m)^(?=FROM )", (ROOT / IMAGES[image]).read_text().replace("$SERVICE", image))
+    other_services = tuple(f"FROM runtime AS {service}\n" for service in SERVICES if service != image)
+    text = "".join(stage for stage in stages if not stage.startswith(other_services))
     kept = [line for line in text.splitlines() if not line.startswith("#")]
     return [line for line in "\n".join(kept).replace("\\\n", " ").splitlines() if line]
 
@@ -29,7 +29,7 @@ def arguments_of(image: str, instruction: str) -> list[str]:
     return [line.partition(" ")[2] for line in instructions(image) if line.startswith(instruction + " ")]
 
 
-@pytest.mark.parametrize(("image", "service"), [(image, Path(path).parent.name) for image, path in IMAGES.items()])
+@pytest.mark.parametrize(("image", "service"), [*zip(SERVICES, SERVICES, strict=True), ("vllm", "worker")])
 class TestImage:
     def test_runs_python_as_pid_1_without_root(self, image: str, service: str) -> None:
         assert arguments_of(image, "USER") == ["65532:65532"]
@@ -63,10 +63,11 @@ class TestImage:
         assert set(named) <= known_variables(service)
 
 
-def test_all_images_share_one_base() -> None:
-    assert {base.split()[0] for service in SERVICES for base in arguments_of(service, "FROM")} == {
-        "docker.io/library/python:3.11-slim"
-    }
+@pytest.mark.parametrize("service", SERVICES)
+def test_an_image_ends_with_its_services_stage_on_the_shared_base(service: str) -> None:
+    base = "docker.io/library/python:3.11-slim"
+    stages = [f"{base} AS build", f"{base} AS runtime", f"runtime AS {service}", service]
+    assert arguments_of(service, "FROM") == stages
 
 
 def test_only_the_worker_brings_torch() -> None:
@@ -75,14 +76,20 @@ def test_only_the_worker_brings_torch() -> None:
         service for service in SERVICES if any(re.match("torch|transformers", entry) for entry in extras[service])
     }
     assert with_torch == {"worker"}
-    assert {service for service in SERVICES if "torch" in " ".join(arguments_of(service, "RUN"))} == {"worker"}
+    for service in SERVICES:
+        runs = [run for run in arguments_of(service, "RUN") if "torch" in run]
+        script = "\n".join(["pip() { echo installed; }", "TORCH=cpu", *runs])
+        output = subprocess.run(["sh", "-c", script], check=True, capture_output=True, text=True).stdout
+        assert bool(output) == (service == "worker"), service
 
 
 def test_make_builds_every_image_that_the_manifests_name() -> None:
     command = ["make", "--dry-run", "images", "image-worker-vllm", "BUILDER=buildah", "REGISTRY=example.org"]
     output = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
-    builds = dict(re.findall(r"buildah build -f (\S+) -t example.org/(\S+)", output))
-    assert all((ROOT / dockerfile).is_file() for dockerfile in builds)
-    assert builds.pop(IMAGES["vllm"]) == builds[IMAGES["worker"]].replace("worker", "worker-vllm")
+    builds = re.findall(r"buildah build -f (\S+) -t example.org/segue-(\S+):(\S+) (.*)", output)
+    assert all((ROOT / dockerfile).is_file() for dockerfile, *_ in builds)
+    tags = {name: tag for _, name, tag, _ in builds}
+    assert tags.pop("worker-vllm") == tags["worker"]
     manifests = "".join(path.read_text() for path in (ROOT / "k8s").rglob("*.yaml"))
-    assert set(builds.values()) == set(re.findall(r"image: (segue-\S+)", manifests))
+    assert set(tags.items()) == set(re.findall(r"image: segue-(\S+):(\S+)", manifests))
+    assert all(f"SERVICE={name} " in options for _, name, _, options in builds if name in SERVICES)
