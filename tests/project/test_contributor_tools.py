@@ -1,0 +1,44 @@
+"""The GitHub workflows, the pre-commit hooks and the lock file."""
+
+from __future__ import annotations
+
+import sys
+
+import yaml
+from packaging.requirements import Requirement
+
+from segue_cli.embedded.binaries import Program, ensure
+from tests.support.paths import REPO_ROOT
+from tests.support.processes import run_command
+
+TIMEOUT_S = 60.0
+WORKFLOWS = REPO_ROOT / ".github/workflows"
+
+
+async def test_actionlint_accepts_the_workflows() -> None:
+    actionlint = await ensure(Program("actionlint", "actionlint"))
+    result = await run_command([str(actionlint), *map(str, WORKFLOWS.iterdir())], TIMEOUT_S, cwd=REPO_ROOT)
+    assert result.code == 0, result.output
+
+
+def test_the_workflow_runs_the_ci_script() -> None:
+    (job,) = yaml.safe_load((WORKFLOWS / "ci.yml").read_text())["jobs"].values()
+    assert job["steps"][-1] == {"run": ".ci/run"}
+
+
+async def test_the_pre_commit_configuration_is_valid() -> None:
+    command = [sys.executable, "-m", "pre_commit", "validate-config", ".pre-commit-config.yaml"]
+    result = await run_command(command, TIMEOUT_S, cwd=REPO_ROOT)
+    assert result.code == 0, result.output
+
+
+def test_the_lock_pins_versions_only_and_covers_cuda() -> None:
+    lines = (REPO_ROOT / "requirements.lock").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    assert all(pin.url is None and [part.operator for part in pin.specifier] == ["=="] for pin in pins)
+    # A local version, such as +cpu, would tie the lock to one build.
+    assert not [pin for pin in pins if "+" in str(pin.specifier)]
+    cuda = {pin.name: pin.marker for pin in pins if pin.name.startswith(("nvidia-", "cuda-", "triton"))}
+    assert {"triton", "nvidia-cublas"} <= cuda.keys()
+    for name, marker in cuda.items():
+        assert marker is not None and not marker.evaluate({"sys_platform": "darwin"}), name
