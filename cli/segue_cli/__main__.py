@@ -35,13 +35,11 @@ app = typer.Typer(
     help="Serve open-weight language models behind an OpenAI-compatible API, with a KV cache that outlives workers.",
 )
 
-app.command("secrets")(secrets_command)
-app.add_typer(key_commands, name="keys")
-app.add_typer(cache_commands, name="cache")
-app.add_typer(decision_commands, name="decisions")
-app.add_typer(sim_commands, name="sim")
-app.command("top")(top_command)
-app.command("dashboard")(dashboard_command)
+# The headings in `segue --help`.
+_TRY = "Try Segue on this machine"
+_INSPECT = "Inspect a cluster"
+_MANAGE = "Manage a cluster"
+_DEVELOP = "Develop Segue"
 
 Models = Annotated[
     list[str] | None,
@@ -129,7 +127,7 @@ def _global_options(
     pass
 
 
-@app.command()
+@app.command(rich_help_panel=_TRY)
 def up(
     model: Models = None,
     workers: Workers = None,
@@ -193,7 +191,7 @@ def up(
     raise typer.Exit(up_command.run(spec, fresh=fresh, verbose=verbose))
 
 
-@app.command()
+@app.command(rich_help_panel=_TRY)
 def chat(
     url: ApiUrl = None,
     model: Annotated[
@@ -212,7 +210,7 @@ def chat(
     raise typer.Exit(chat_command.run(url, api_key, model, system, temperature, max_tokens))
 
 
-@app.command()
+@app.command(rich_help_panel=_TRY)
 def demo(
     model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEMO_MODEL,
     engine: Engine = "native",
@@ -236,6 +234,16 @@ def demo(
     )
 
 
+# The help lists the commands in the order of registration, so these come after `up`.
+app.command("top", rich_help_panel=_INSPECT)(top_command)
+app.command("dashboard", rich_help_panel=_INSPECT)(dashboard_command)
+app.add_typer(decision_commands, name="decisions", rich_help_panel=_INSPECT)
+app.command("secrets", rich_help_panel=_MANAGE)(secrets_command)
+app.add_typer(key_commands, name="keys", rich_help_panel=_MANAGE)
+app.add_typer(cache_commands, name="cache", rich_help_panel=_MANAGE)
+app.add_typer(sim_commands, name="sim", rich_help_panel=_DEVELOP)
+
+
 def _bypass_proxy_for_loopback() -> None:
     """Keep the local cluster's traffic away from the user's HTTP proxy, which gRPC and HTTP clients would use."""
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
@@ -250,6 +258,8 @@ def _bypass_proxy_for_loopback() -> None:
 def main() -> None:
     """Entry point."""
     _bypass_proxy_for_loopback()
+    # `python -m` and `python -c` would otherwise let any file in the user's folder replace a module in a child process.
+    os.environ["PYTHONSAFEPATH"] = "1"
     app()
 
 

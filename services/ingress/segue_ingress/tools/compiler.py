@@ -89,7 +89,7 @@ class GrammarCompiler:
                 stdin=PIPE,
                 stdout=PIPE,
                 stderr=DEVNULL,
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "RUST_BACKTRACE": "0"},
+                env=os.environ | {"RUST_BACKTRACE": "0"},
                 limit=2 * MAX_GRAMMAR_BYTES,
                 start_new_session=True,  # Ctrl-C must not end it while the ingress drains.
             )

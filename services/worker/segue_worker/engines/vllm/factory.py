@@ -67,6 +67,8 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
         StartError: If the `device` setting is invalid.
     """
     environment = {name: value for name, value in inherited.items() if not name.startswith(("SEGUE_", "AWS_"))}
+    # vLLM starts helpers with `python -m`, which would otherwise import from the current folder.
+    environment["PYTHONSAFEPATH"] = "1"
     if paths := environment.get("PYTHONPATH"):
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
         environment["PYTHONPATH"] = os.pathsep.join(kept)

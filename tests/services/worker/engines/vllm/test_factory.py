@@ -37,7 +37,7 @@ def test_only_given_settings_are_passed_on_and_vllm_args_come_last() -> None:
 def test_the_host_gets_its_gpu_but_not_the_workers_secrets_or_packages() -> None:
     inherited = {"SEGUE_WORKER_S3_SECRET_KEY": "s", "PYTHONPATH": "/a/site-packages:/b", "CUDA_VISIBLE_DEVICES": "4,6"}
     environment = host_environment(WorkerSettings(device="cuda:1"), inherited | {"AWS_SECRET_ACCESS_KEY": "s"})
-    assert environment == {"PYTHONPATH": "/b", "CUDA_VISIBLE_DEVICES": "6"}
+    assert environment == {"PYTHONPATH": "/b", "PYTHONSAFEPATH": "1", "CUDA_VISIBLE_DEVICES": "6"}
     for device in ("cuda:2", "gpu"):
         with pytest.raises(StartError, match=device):
             host_environment(WorkerSettings(device=device), inherited)
