@@ -24,7 +24,7 @@ _ZERO_AT_REST = {
         *("active", "decoding", "waiting", "pages_reserved", "pages_loading", "pages_evicting"),
         *("restore_active", "restore_fetching", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
         *("checkpoint_pending", "checkpoint_uploading", "checkpoint_staged_bytes", "replicas_waiting"),
-        *("ram_leases", "ssd_leases", "peer_server_streams", "peer_server_piece_bytes", "placement_copying"),
+        *("ram_leases", "ssd_leases", "peer_server_streams", "peer_server_piece_bytes"),
     ),
 }
 

@@ -14,9 +14,7 @@ class ReplicaState(IntEnum):
     """State of an SSD replica. The numbers match the proto."""
 
     UNSPECIFIED = 0
-    COPYING = 1
     READY = 2
-    FAILED = 3
     REMOVED = 4
 
 

@@ -67,10 +67,7 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/SetReplica": {Role.WORKER},
     "/segue.v1.Catalog/RecordUse": {Role.WORKER},
     "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
-    "/segue.v1.Catalog/SetDemands": {Role.OPERATOR},
-    "/segue.v1.Catalog/RemoveDemands": {Role.WORKER, Role.OPERATOR},
-    "/segue.v1.Catalog/ListDemands": {Role.OPERATOR},
-    "/segue.v1.Catalog/WatchDemands": {Role.WORKER},
+    "/segue.v1.Catalog/WatchRemovals": {Role.WORKER},
     "/segue.v1.Catalog/ConfirmRemovals": {Role.WORKER},
     # Catalog: maintenance
     "/segue.v1.Catalog/Pin": {Role.OPERATOR},

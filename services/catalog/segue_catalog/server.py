@@ -21,11 +21,11 @@ from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.facts.decisions import DecisionLog
-from segue_catalog.facts.demands import Demands, DemandWatcher
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
+from segue_catalog.facts.removals import RemovalWatcher
 from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
 from segue_catalog.facts.workers import WorkerRegistry
@@ -74,8 +74,7 @@ def create_servicer(
         models=models,
         lookup=PrefixLookup(etcd, keys, metrics, claimed_volumes=claimed_volumes),
         publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
-        demands=Demands(etcd, keys),
-        demand_watcher=DemandWatcher(etcd, keys),
+        removal_watcher=RemovalWatcher(etcd, keys),
         pins=Pins(etcd, keys, now_ms=now_ms),
         usage=UsageRecorder(etcd, keys, now_ms=now_ms),
         retentions=retentions,
@@ -133,11 +132,11 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()
-        await catalog.demand_watcher.close()
+        await catalog.removal_watcher.close()
 
     service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
-    service.spawn(catalog.demand_watcher.run(), "demand watch")
+    service.spawn(catalog.removal_watcher.run(), "removal watch")
     service.on_drain(end_watch_streams)
     if settings.gc_interval_s:
         service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")

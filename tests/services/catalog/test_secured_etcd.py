@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
+from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue_catalog.etcd.client import Login, Tls
 from segue_catalog.etcd.errors import EtcdDeniedError, EtcdError
 from segue_catalog.etcd.transaction import Put
@@ -115,9 +115,8 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
         error = await expect_error(first.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
         assert error.reason == "DUPLICATE_WORKER"
 
-        await first.stub.SetDemands(chunks_pb2.SetDemandsRequest(demands=[tenant.demand(chunks[0].hash, VOLUME)]))
-        demand_map = await second.wait_for_demands(lambda latest: latest.demands)
-        assert demand_map.demands[0].chunk.hash == chunks[0].hash
+        await first.request_removal(tenant, chunks[0])
+        await second.wait_for_removals(lambda latest: hashes(latest.removals) == [chunks[0].hash])
 
         outcomes = await asyncio.gather(*(catalog.collect() for catalog in (first, second) * 2), return_exceptions=True)
         failures = [outcome.code().name for outcome in outcomes if isinstance(outcome, Exception)]

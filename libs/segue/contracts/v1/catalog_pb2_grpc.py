@@ -93,25 +93,10 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
                 _registered_method=True)
-        self.SetDemands = channel.unary_unary(
-                '/segue.v1.Catalog/SetDemands',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.FromString,
-                _registered_method=True)
-        self.RemoveDemands = channel.unary_unary(
-                '/segue.v1.Catalog/RemoveDemands',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.FromString,
-                _registered_method=True)
-        self.ListDemands = channel.unary_unary(
-                '/segue.v1.Catalog/ListDemands',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.FromString,
-                _registered_method=True)
-        self.WatchDemands = channel.unary_stream(
-                '/segue.v1.Catalog/WatchDemands',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.DemandMap.FromString,
+        self.WatchRemovals = channel.unary_stream(
+                '/segue.v1.Catalog/WatchRemovals',
+                request_serializer=segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_chunks__pb2.PendingRemovals.FromString,
                 _registered_method=True)
         self.ConfirmRemovals = channel.unary_unary(
                 '/segue.v1.Catalog/ConfirmRemovals',
@@ -293,38 +278,16 @@ class CatalogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SetDemands(self, request, context):
-        """SetDemands asks volumes to fetch copies of published chunks. The demands expire together, and each replaces any
-        earlier demand for the same chunk and volume. An expired demand does not cause a copy to be deleted.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RemoveDemands(self, request, context):
-        """RemoveDemands withdraws demands, for example after they have been met.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListDemands(self, request, context):
-        """ListDemands returns one page of the active demands.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def WatchDemands(self, request, context):
-        """WatchDemands streams the chunks that one volume should fetch and delete, in full at the start and after each
-        change. A slow reader may skip intermediate maps but always receives the latest.
+    def WatchRemovals(self, request, context):
+        """WatchRemovals streams the chunks that one volume should delete, in full at the start and after each change. A slow
+        reader may skip intermediate lists but always receives the latest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmRemovals(self, request, context):
-        """ConfirmRemovals reports that a volume has deleted chunks listed in DemandMap.removals.
+        """ConfirmRemovals reports that a volume has deleted chunks that WatchRemovals listed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -516,25 +479,10 @@ def add_CatalogServicer_to_server(servicer, server):
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.FromString,
                     response_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.SerializeToString,
             ),
-            'SetDemands': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetDemands,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.SerializeToString,
-            ),
-            'RemoveDemands': grpc.unary_unary_rpc_method_handler(
-                    servicer.RemoveDemands,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.SerializeToString,
-            ),
-            'ListDemands': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListDemands,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.SerializeToString,
-            ),
-            'WatchDemands': grpc.unary_stream_rpc_method_handler(
-                    servicer.WatchDemands,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.DemandMap.SerializeToString,
+            'WatchRemovals': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchRemovals,
+                    request_deserializer=segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_chunks__pb2.PendingRemovals.SerializeToString,
             ),
             'ConfirmRemovals': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfirmRemovals,
@@ -913,88 +861,7 @@ class Catalog:
             _registered_method=True)
 
     @staticmethod
-    def SetDemands(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/SetDemands',
-            segue_dot_v1_dot_chunks__pb2.SetDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.SetDemandsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RemoveDemands(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/RemoveDemands',
-            segue_dot_v1_dot_chunks__pb2.RemoveDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.RemoveDemandsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListDemands(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/ListDemands',
-            segue_dot_v1_dot_chunks__pb2.ListDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.ListDemandsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def WatchDemands(request,
+    def WatchRemovals(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1007,9 +874,9 @@ class Catalog:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/segue.v1.Catalog/WatchDemands',
-            segue_dot_v1_dot_chunks__pb2.WatchDemandsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.DemandMap.FromString,
+            '/segue.v1.Catalog/WatchRemovals',
+            segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.SerializeToString,
+            segue_dot_v1_dot_chunks__pb2.PendingRemovals.FromString,
             options,
             channel_credentials,
             insecure,

@@ -10,14 +10,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class ReplicaState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     REPLICA_STATE_UNSPECIFIED: _ClassVar[ReplicaState]
-    REPLICA_STATE_COPYING: _ClassVar[ReplicaState]
     REPLICA_STATE_READY: _ClassVar[ReplicaState]
-    REPLICA_STATE_FAILED: _ClassVar[ReplicaState]
     REPLICA_STATE_REMOVED: _ClassVar[ReplicaState]
 REPLICA_STATE_UNSPECIFIED: ReplicaState
-REPLICA_STATE_COPYING: ReplicaState
 REPLICA_STATE_READY: ReplicaState
-REPLICA_STATE_FAILED: ReplicaState
 REPLICA_STATE_REMOVED: ReplicaState
 
 class LookupRequest(_message.Message):
@@ -164,85 +160,7 @@ class ChunkId(_message.Message):
     hash: str
     def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
 
-class Demand(_message.Message):
-    __slots__ = ("fingerprint", "hash", "volume_id", "priority", "requester", "chunk")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    PRIORITY_FIELD_NUMBER: _ClassVar[int]
-    REQUESTER_FIELD_NUMBER: _ClassVar[int]
-    CHUNK_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    hash: str
-    volume_id: str
-    priority: int
-    requester: str
-    chunk: Chunk
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., volume_id: _Optional[str] = ..., priority: _Optional[int] = ..., requester: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ...) -> None: ...
-
-class SetDemandsRequest(_message.Message):
-    __slots__ = ("demands", "ttl_ms")
-    DEMANDS_FIELD_NUMBER: _ClassVar[int]
-    TTL_MS_FIELD_NUMBER: _ClassVar[int]
-    demands: _containers.RepeatedCompositeFieldContainer[Demand]
-    ttl_ms: int
-    def __init__(self, demands: _Optional[_Iterable[_Union[Demand, _Mapping]]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
-
-class SetDemandsResponse(_message.Message):
-    __slots__ = ("ttl_ms", "unknown", "revision")
-    TTL_MS_FIELD_NUMBER: _ClassVar[int]
-    UNKNOWN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    ttl_ms: int
-    unknown: _containers.RepeatedScalarFieldContainer[str]
-    revision: int
-    def __init__(self, ttl_ms: _Optional[int] = ..., unknown: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
-
-class DemandId(_message.Message):
-    __slots__ = ("fingerprint", "hash", "volume_id")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    hash: str
-    volume_id: str
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., volume_id: _Optional[str] = ...) -> None: ...
-
-class RemoveDemandsRequest(_message.Message):
-    __slots__ = ("demands",)
-    DEMANDS_FIELD_NUMBER: _ClassVar[int]
-    demands: _containers.RepeatedCompositeFieldContainer[DemandId]
-    def __init__(self, demands: _Optional[_Iterable[_Union[DemandId, _Mapping]]] = ...) -> None: ...
-
-class RemoveDemandsResponse(_message.Message):
-    __slots__ = ("revision", "removed")
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    REMOVED_FIELD_NUMBER: _ClassVar[int]
-    revision: int
-    removed: int
-    def __init__(self, revision: _Optional[int] = ..., removed: _Optional[int] = ...) -> None: ...
-
-class ListDemandsRequest(_message.Message):
-    __slots__ = ("volume_id", "page_size", "page_token")
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    volume_id: str
-    page_size: int
-    page_token: str
-    def __init__(self, volume_id: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListDemandsResponse(_message.Message):
-    __slots__ = ("demands", "next_page_token", "revision")
-    DEMANDS_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    demands: _containers.RepeatedCompositeFieldContainer[Demand]
-    next_page_token: str
-    revision: int
-    def __init__(self, demands: _Optional[_Iterable[_Union[Demand, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
-
-class WatchDemandsRequest(_message.Message):
+class WatchRemovalsRequest(_message.Message):
     __slots__ = ("volume_id",)
     VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     volume_id: str
@@ -258,15 +176,11 @@ class Removal(_message.Message):
     hash: str
     def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
 
-class DemandMap(_message.Message):
-    __slots__ = ("demands", "removals", "revision")
-    DEMANDS_FIELD_NUMBER: _ClassVar[int]
+class PendingRemovals(_message.Message):
+    __slots__ = ("removals",)
     REMOVALS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    demands: _containers.RepeatedCompositeFieldContainer[Demand]
     removals: _containers.RepeatedCompositeFieldContainer[Removal]
-    revision: int
-    def __init__(self, demands: _Optional[_Iterable[_Union[Demand, _Mapping]]] = ..., removals: _Optional[_Iterable[_Union[Removal, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, removals: _Optional[_Iterable[_Union[Removal, _Mapping]]] = ...) -> None: ...
 
 class ConfirmRemovalsRequest(_message.Message):
     __slots__ = ("volume_id", "chunks")

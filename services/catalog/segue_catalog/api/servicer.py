@@ -1,8 +1,4 @@
-"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash. A
-*demand* asks a worker to copy a chunk to its SSD.
-"""
+"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method."""
 
 from __future__ import annotations
 
@@ -24,12 +20,12 @@ from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.decisions import DecisionLog
-from segue_catalog.facts.demands import Demands, DemandWatcher
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.listing import list_chunks
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
+from segue_catalog.facts.removals import RemovalWatcher, confirm_removals
 from segue_catalog.facts.replicas import set_replicas
 from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
 from segue_catalog.facts.schema import Keys
@@ -55,8 +51,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     models: ModelRegistry
     lookup: PrefixLookup
     publisher: Publisher
-    demands: Demands
-    demand_watcher: DemandWatcher
+    removal_watcher: RemovalWatcher
     pins: Pins
     usage: UsageRecorder
     retentions: Retentions
@@ -126,44 +121,27 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "ListChunks"):
             return await list_chunks(self.etcd, self.keys, request)
 
-    # Copies on SSD volumes
-
     async def SetReplica(self, request: chunks_pb2.SetReplicaRequest, context: Any) -> chunks_pb2.SetReplicaResponse:
         with rpc_scope(self.metrics, "SetReplica"):
             response = await set_replicas(self.etcd, self.keys, request.updates)
             self.metrics.unknown_replicas.inc(len(response.unknown))
             return response
 
-    async def SetDemands(self, request: chunks_pb2.SetDemandsRequest, context: Any) -> chunks_pb2.SetDemandsResponse:
-        with rpc_scope(self.metrics, "SetDemands"):
-            return await self.demands.set(request)
-
-    async def RemoveDemands(
-        self, request: chunks_pb2.RemoveDemandsRequest, context: Any
-    ) -> chunks_pb2.RemoveDemandsResponse:
-        with rpc_scope(self.metrics, "RemoveDemands"):
-            return await self.demands.remove(request)
-
-    async def ListDemands(self, request: chunks_pb2.ListDemandsRequest, context: Any) -> chunks_pb2.ListDemandsResponse:
-        with rpc_scope(self.metrics, "ListDemands"):
-            return await self.demands.list_page(request)
-
-    async def WatchDemands(
-        self, request: chunks_pb2.WatchDemandsRequest, context: Any
-    ) -> AsyncIterator[chunks_pb2.DemandMap]:
-        with rpc_scope(self.metrics, "WatchDemands"):
-            async with aclosing(self.demand_watcher.subscribe(request.volume_id)) as maps:
-                async for demand_map in maps:
-                    yield demand_map
+    async def WatchRemovals(
+        self, request: chunks_pb2.WatchRemovalsRequest, context: Any
+    ) -> AsyncIterator[chunks_pb2.PendingRemovals]:
+        with rpc_scope(self.metrics, "WatchRemovals"):
+            async with aclosing(self.removal_watcher.subscribe(request.volume_id)) as updates:
+                async for pending in updates:
+                    yield pending
             raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
     async def ConfirmRemovals(
         self, request: chunks_pb2.ConfirmRemovalsRequest, context: Any
     ) -> chunks_pb2.ConfirmRemovalsResponse:
         with rpc_scope(self.metrics, "ConfirmRemovals"):
-            return await self.demands.confirm_removals(request)
-
-    # Retention and maintenance
+            await confirm_removals(self.etcd, self.keys, request)
+            return chunks_pb2.ConfirmRemovalsResponse()
 
     async def Pin(self, request: chunks_pb2.PinRequest, context: Any) -> chunks_pb2.PinResponse:
         with rpc_scope(self.metrics, "Pin"):
@@ -180,6 +158,8 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     async def RecordUse(self, request: chunks_pb2.RecordUseRequest, context: Any) -> chunks_pb2.RecordUseResponse:
         with rpc_scope(self.metrics, "RecordUse"):
             return await self.usage.record(request)
+
+    # Maintenance
 
     async def SetRetention(
         self, request: maintenance_pb2.SetRetentionRequest, context: Any

@@ -2,7 +2,7 @@
 
 - Workers: `workers` (epochs and leases), `models` and `endpoints` (the live endpoint map).
 - Chunks: `publish`, `lookup` and `listing`.
-- SSD copies: `replicas` (where copies are) and `demands` (where they should be).
+- SSD copies: `replicas` (where copies are) and `removals` (the copies that workers must delete).
 - Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
 - Routing history: `decisions`.
 

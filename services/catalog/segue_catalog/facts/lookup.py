@@ -115,7 +115,7 @@ class PrefixLookup:
     ) -> None:
         entry.chunk.CopyFrom(chunk)
         for replica in decode_replicas(replica_kvs):
-            if replica.state == chunks_pb2.REPLICA_STATE_READY and replica.volume_id in self._claimed_volumes():
+            if replica.volume_id in self._claimed_volumes():
                 entry.replicas.append(replica)
 
 

@@ -18,23 +18,21 @@ from segue_catalog.facts.schema import Keys, encode_json, last_part
 from segue_catalog.facts.validation import check_at_most, check_chunk_id, check_hex, check_volume_id
 
 MAX_UPDATES = 1_000
-
-_STATES: dict[str, chunks_pb2.ReplicaState] = {
-    "copying": chunks_pb2.REPLICA_STATE_COPYING,
-    "ready": chunks_pb2.REPLICA_STATE_READY,
-    "failed": chunks_pb2.REPLICA_STATE_FAILED,
-}
-_STATE_NAMES = {state: name for name, state in _STATES.items()}
+_READY = "ready"
 
 
 def decode_replicas(kvs: Iterable[KeyValue]) -> list[chunks_pb2.Replica]:
-    """Decode a chunk's replica keys into one replica per volume and layer group."""
+    """Decode a chunk's replica keys into one replica per volume and layer group, skipping any that is not ready."""
     return [
         chunks_pb2.Replica(
-            volume_id=last_part(kv.key), group=group, state=_STATES[fields["state"]], content_id=fields["content_id"]
+            volume_id=last_part(kv.key),
+            group=group,
+            state=chunks_pb2.REPLICA_STATE_READY,
+            content_id=fields["content_id"],
         )
         for kv in kvs
         for group, fields in json.loads(kv.value).items()
+        if fields["state"] == _READY
     ]
 
 
@@ -45,7 +43,7 @@ def replica_write(key: bytes, stored: bytes | None, updates: Iterable[chunks_pb2
         if update.state == chunks_pb2.REPLICA_STATE_REMOVED:
             groups.pop(update.group, None)
         else:
-            groups[update.group] = {"content_id": update.content_id, "state": _STATE_NAMES[update.state]}
+            groups[update.group] = {"content_id": update.content_id, "state": _READY}
     value = encode_json(groups) if groups else None
     if value == stored:
         return None
@@ -74,7 +72,7 @@ def _check_update(update: chunks_pb2.ReplicaUpdate) -> None:
     check_volume_id(replica.volume_id)
     if not replica.group:
         raise InvalidRequestError("group", "", "expected the name of a layer group")
-    if replica.state in _STATE_NAMES:
+    if replica.state == chunks_pb2.REPLICA_STATE_READY:
         check_hex("content_id", replica.content_id)
     elif replica.state != chunks_pb2.REPLICA_STATE_REMOVED:
-        raise InvalidRequestError("state", replica.state, "expected copying, ready, failed or removed")
+        raise InvalidRequestError("state", replica.state, "expected ready or removed")

@@ -9,7 +9,6 @@
     replicas/<fingerprint>/<hash>/<volume>     JSON {group: {state, content_id}}          until collected
     uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
     pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
-    demands/<fingerprint>/<hash>/<volume>      JSON {priority, requester}                 lease
     removals/<volume>/<fingerprint>/<hash>     owner id of a copy to delete               until confirmed
     garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
     directories/<volume>                       last day a worker had the volume           gc_volume_days
@@ -21,8 +20,6 @@
 A fingerprint identifies a model variant, an owner id a tenant, and a volume id a worker's SSD chunk directory. Days
 are counted from 1970-01-01 UTC. Only a served name can contain "/". Encodings are deterministic, so values can be
 compared as bytes.
-
-A *demand* asks a worker to copy a chunk to its SSD.
 """
 
 from __future__ import annotations
@@ -89,13 +86,6 @@ class Keys:
     def records(self, kind: ChunkRecordKind, fingerprint: str = "") -> bytes:
         """Return the prefix of one kind of per-chunk record, for one model or for all."""
         return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
-
-    def demand(self, fingerprint: str, chunk_hash: str, volume_id: str) -> bytes:
-        return self._join("demands", fingerprint, chunk_hash, volume_id)
-
-    @property
-    def demands(self) -> bytes:
-        return self._join("demands", "")
 
     def removal(self, volume_id: str, fingerprint: str, chunk_hash: str) -> bytes:
         return self._join("removals", volume_id, fingerprint, chunk_hash)

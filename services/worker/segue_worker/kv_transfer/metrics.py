@@ -1,7 +1,4 @@
-"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue.chunks.tiers`.
-
-A *demand* asks a worker to copy a chunk to its SSD.
-"""
+"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue.chunks.tiers`."""
 
 from __future__ import annotations
 
@@ -117,23 +114,6 @@ class UsageCounts:
     dropped: int = counter("Chunk uses not reported because the queue was full")
 
 
-@dataclass
-class PlacementCounts:
-    """Metrics of the promoter. A demand is the catalog's request to hold a chunk on this worker's SSD."""
-
-    demands: int = gauge("Open demands to copy a chunk to this worker's SSD")
-    met: int = counter("Demands met by copying")
-    already_present: int = counter("Demands whose chunk was already on SSD")
-    obsolete: int = counter("Demands whose chunk was no longer in the catalog")
-    failed: int = counter("Failed attempts to meet a demand")
-    copying: int = gauge("Objects being copied to meet demands")
-    copying_bytes: int = gauge("Bytes of objects being copied to meet demands")
-    copied: int = counter("Objects copied to meet demands")
-    copied_bytes: int = counter("Bytes copied to meet demands")
-    corrupt: int = counter("Objects that failed verification while being copied")
-    removed: int = counter("Objects removed from RAM and SSD because the catalog deleted their chunk")
-
-
 @dataclass(frozen=True)
 class StorageCounts:
     """All of the above. Each field name is a metric prefix, as in `segue_worker_restore_active`."""
@@ -144,4 +124,3 @@ class StorageCounts:
     peer_server: PeerServerCounts = field(default_factory=PeerServerCounts)
     replicas: ReplicaCounts = field(default_factory=ReplicaCounts)
     chunk_uses: UsageCounts = field(default_factory=UsageCounts)
-    placement: PlacementCounts = field(default_factory=PlacementCounts)

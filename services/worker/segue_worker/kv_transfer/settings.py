@@ -70,23 +70,6 @@ class CheckpointSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class PromoterSettings:
-    """Limits on copying chunks to SSD at the catalog's request.
-
-    Attributes:
-        max_copies: Objects copied concurrently.
-        max_bytes: Maximum total size of those objects.
-        read_timeout_s: Time limit for reading one object.
-        retry_s: Delay before a failed copy is tried again.
-    """
-
-    max_copies: int = 2
-    max_bytes: int = 64 << 20
-    read_timeout_s: float = 30.0
-    retry_s: float = 30.0
-
-
-@dataclass(frozen=True, slots=True)
 class StorageSettings:
     """The complete configuration of a worker's storage.
 
@@ -109,4 +92,3 @@ class StorageSettings:
     catalog_timeout_s: float = 3.0
     restore: RestoreSettings = field(default_factory=RestoreSettings)
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
-    promoter: PromoterSettings = field(default_factory=PromoterSettings)

@@ -24,7 +24,7 @@ from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.metrics import StorageCounts
-from segue_worker.kv_transfer.promoter import Promoter
+from segue_worker.kv_transfer.remover import ChunkRemover
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import (
@@ -75,10 +75,10 @@ class Storage:
             spawn(replicas.run(), name="replica reporter"),
             spawn(self.usage.run(), name="usage reporter"),
         ]
-        self.promoter: Promoter | None = None
+        self.remover: ChunkRemover | None = None
         if tiers.local.ssd is not None:
-            self.promoter = Promoter(tiers, catalog, settings.promoter, counts.placement)
-            self._tasks.append(spawn(self.promoter.run(), name="promoter"))
+            self.remover = ChunkRemover(tiers.local, catalog)
+            self._tasks.append(spawn(self.remover.run(), name="chunk remover"))
 
     def disk_usage(self) -> DiskUsage:
         """Return the SSD tier's usage, or zeros without one."""

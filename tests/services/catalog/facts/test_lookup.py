@@ -107,7 +107,7 @@ async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
     assert catalog.metric("segue_catalog_conflicts_total", where="lookup") == 1
 
 
-async def test_only_ready_replicas_of_registered_workers_are_returned(
+async def test_only_replicas_of_registered_workers_are_returned(
     catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
     async def volumes_after(*updates: chunks_pb2.ReplicaUpdate) -> list[list[str]]:
@@ -118,7 +118,6 @@ async def test_only_ready_replicas_of_registered_workers_are_returned(
     volumes = await volumes_after(
         tenant.replica_update(chain[0].hash, VOLUME),
         tenant.replica_update(chain[0].hash, "unclaimed"),
-        tenant.replica_update(chain[1].hash, VOLUME, chunks_pb2.REPLICA_STATE_COPYING),
         tenant.replica_update(chain[3].hash, VOLUME),
     )
     assert volumes == [[VOLUME], [], [], [VOLUME]]

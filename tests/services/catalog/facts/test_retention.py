@@ -76,7 +76,7 @@ async def test_chunk_listing_pages_and_filters(
 ) -> None:
     other_chunks = Tenant(tenant.fingerprint).chain(TOKENS)
     await catalog.write_records(tenant, other_chunks)
-    update = tenant.replica_update(chain[0].hash, "unclaimed", chunks_pb2.REPLICA_STATE_COPYING)
+    update = tenant.replica_update(chain[0].hash, "unclaimed")
     await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=[update]))
     await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[0]), pinned_by="ann"))
 

@@ -15,7 +15,6 @@ async def test_stored_keys_and_values_are_stable() -> None:
     await cluster.checkpoint([kept, collected], "v")
     await cluster.use(kept)
     await servicer.pins.pin(chunks_pb2.PinRequest(chunks=tenant.ids(kept), pinned_by="ann", reason="demo"))
-    await servicer.demands.set(chunks_pb2.SetDemandsRequest(demands=[tenant.demand(kept.hash, "v", priority=3)]))
     await servicer.retentions.set(
         maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1))
     )
@@ -31,7 +30,6 @@ async def test_stored_keys_and_values_are_stable() -> None:
         f"retentions/{tenant.owner}": '{"idle_days":1,"max_age_days":0}',
         f"uses/{kept_id}": '{"day":20000,"days":1}',
         f"pins/{kept_id}": f'{{"pinned_ms":{now_ms},"who":"ann","why":"demo"}}',
-        f"demands/{kept_id}/v": '{"priority":3,"requester":""}',
         f"replicas/{kept_id}/v": f'{{"{FULL}":{{"content_id":"{kept.receipts[0].content_id}","state":"ready"}}}}',
         f"removals/v/{collected_id}": tenant.owner,
         f"garbage/{collected_id}": f'{{"{garbage.key}":{{"since_ms":{cluster.now_ms},"size":{garbage.size}}}}}',

@@ -71,7 +71,7 @@ async def test_purge_empties_the_bucket_and_notifies_volumes(catalog: RunningCat
         result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
         assert (result.totals.chunks_removed, result.totals.objects_removed, result.volume_ids) == (4, 8, [VOLUME])
     assert not await catalog.objects() and not await catalog.chunks()
-    await catalog.wait_for_demands(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks)))
+    await catalog.wait_for_removals(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks)))
 
 
 async def test_only_old_uploads_of_chunks_are_aborted(catalog: RunningCatalog, tenant: Tenant) -> None:

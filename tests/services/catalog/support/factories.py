@@ -134,9 +134,6 @@ class Tenant:
         replica = chunks_pb2.Replica(volume_id=volume_id, group=group, state=state, content_id="cd" * 32)
         return chunks_pb2.ReplicaUpdate(fingerprint=self.fingerprint, hash=chunk_hash, replica=replica)
 
-    def demand(self, chunk_hash: str, volume_id: str, priority: int = 0) -> chunks_pb2.Demand:
-        return chunks_pb2.Demand(fingerprint=self.fingerprint, hash=chunk_hash, volume_id=volume_id, priority=priority)
-
     def _chunk(self, node: Node, tokens: Sequence[int], groups: Sequence[str], seed: int) -> chunks_pb2.Chunk:
         chunk = chunks_pb2.Chunk(
             hash=node.hash,

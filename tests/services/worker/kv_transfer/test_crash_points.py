@@ -1,4 +1,4 @@
-"""A worker killed at any step of a checkpoint or a copy to SSD never leaves a catalog record without intact bytes."""
+"""A worker killed at any step of a checkpoint or a restore never leaves a catalog record without intact bytes."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 STEPS = {
     "checkpoint": ("write", "rename", "sync", "put", "publish"),
-    "promote": ("get", "write", "rename", "sync", "replicas", "withdraw"),
+    "restore": ("get", "write", "rename", "sync", "replicas"),
 }
 # Calls that are made once per object are interrupted both at the start and midway.
 CRASH_POINTS = [
@@ -30,7 +30,7 @@ CRASH_POINTS = [
     for operation, calls in STEPS.items()
     for call in calls
     for when in ("before", "after")
-    for occurrence in ((1,) if call in ("publish", "replicas", "withdraw") else (1, 4))
+    for occurrence in ((1,) if call in ("publish", "replicas") else (1, 4))
 ]
 
 
@@ -79,17 +79,11 @@ async def test_a_crash_leaves_consistent_records_and_a_restart_finishes_the_work
         )
     await catalog.stub.Register(model.registration(endpoint))
     hashes = {token_range.hash for token_range in model.ranges(TOKENS)}
-    if operation == "promote":
+    if operation == "restore":
         origin = await start_worker("origin", ssd_bytes=0)
         await origin.save(TOKENS)
 
     async def run_worker(crash) -> int:
-        if operation == "promote":
-            demands = [
-                chunks_pb2.Demand(fingerprint=model.fingerprint, hash=chunk_hash, volume_id=endpoint.volume_id)
-                for chunk_hash in hashes
-            ]
-            await catalog.stub.SetDemands(chunks_pb2.SetDemandsRequest(demands=demands))
         return await run_child(
             operation=operation,
             crash=crash,

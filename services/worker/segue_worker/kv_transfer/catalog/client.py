@@ -1,7 +1,4 @@
-"""The catalog RPCs that KV cache transfer uses, with deadlines and with errors classified for retrying.
-
-A *demand* asks a worker to copy a chunk to its SSD.
-"""
+"""The catalog RPCs that KV cache transfer uses, with deadlines and with errors classified for retrying."""
 
 from __future__ import annotations
 
@@ -102,12 +99,6 @@ class CatalogClient:
         """Mark chunks as recently used, which protects them from garbage collection."""
         await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(chunks=_chunk_ids(chunks)))
 
-    async def remove_demand(self, volume_id: str, chunk: ChunkId) -> None:
-        """Withdraw the request to copy a chunk to an SSD."""
-        fingerprint, chunk_hash = chunk
-        demand = chunks_pb2.DemandId(fingerprint=fingerprint, hash=chunk_hash, volume_id=volume_id)
-        await self._call(self._stub.RemoveDemands, chunks_pb2.RemoveDemandsRequest(demands=[demand]))
-
     async def confirm_removals(self, volume_id: str, chunks: Iterable[ChunkId]) -> None:
         """Confirm that deleted chunks are gone from an SSD."""
         request = chunks_pb2.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
@@ -118,10 +109,10 @@ class CatalogClient:
         open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)
 
-    async def watch_demands(self, volume_id: str, on_map: Callable[[chunks_pb2.DemandMap], None]) -> None:
-        """Deliver the lists of chunks to copy to and delete from an SSD whenever they change, until cancelled."""
-        open_stream = partial(self._stub.WatchDemands, chunks_pb2.WatchDemandsRequest(volume_id=volume_id))
-        await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "demands"), backoff=BACKOFF)
+    async def watch_removals(self, volume_id: str, on_list: Callable[[chunks_pb2.PendingRemovals], None]) -> None:
+        """Deliver the list of chunks to delete from an SSD whenever it changes, until cancelled."""
+        open_stream = partial(self._stub.WatchRemovals, chunks_pb2.WatchRemovalsRequest(volume_id=volume_id))
+        await watch_forever(open_stream, on_list, on_disconnect=partial(_log_disconnect, "removals"), backoff=BACKOFF)
 
     async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
         try:

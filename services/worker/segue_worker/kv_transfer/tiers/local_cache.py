@@ -1,8 +1,8 @@
 """The worker's RAM and SSD tiers, and the only code that writes KV cache objects to them.
 
-The checkpointer and the promoter write from their own threads. Restores must not wait for a write, so they queue
-*fills* for a background thread. Both tiers are optional, and neither is durable: a failed or dropped write only means
-that a later restore reads from a peer or S3.
+The checkpointer writes from its own threads. Restores must not wait for a write, so they queue *fills* for a
+background thread. Both tiers are optional, and neither is durable: a failed or dropped write only means that a later
+restore reads from a peer or S3.
 
 Routers learn the RAM contents from heartbeats (`ram_journal`), and the SSD contents from the catalog's *replica*
 records.
@@ -127,24 +127,12 @@ class LocalCache:
         if self.ssd is None:
             return False
         try:
-            self.store_on_ssd(key, data)
-        except TierError:
-            return False
-        return True
-
-    def store_on_ssd(self, key: ObjectKey, data: memoryview) -> None:
-        """Write a verified object to the SSD tier, which must exist.
-
-        Raises:
-            TierError: If the disk is full or failing.
-        """
-        assert self.ssd is not None
-        try:
             stored = self.ssd.put(key, [data], timeout_s=_IO_TIMEOUT_S)
         except TierError:
             self.counts.ssd_write_failures += 1
-            raise
+            return False
         self.counts.ssd_writes += stored.created
+        return True
 
     def read_verified(
         self, fingerprint: str, owner: str, chunk_hash: str, group: str
@@ -165,16 +153,13 @@ class LocalCache:
                     buffer.release()
         return None
 
-    def remove_chunks(self, chunks: Collection[tuple[str, str, str]]) -> int:
-        """Delete chunks, given as (fingerprint, owner, hash), from both tiers. Return the number of objects deleted."""
-        removed = 0
+    def remove_chunks(self, chunks: Collection[tuple[str, str, str]]) -> None:
+        """Delete chunks, given as (fingerprint, owner, hash), from both tiers."""
         for tier in self.tiers:
             for key in tier.objects():
                 if (key.fingerprint, key.owner, key.hash) in chunks:
                     with suppress(TierError):
                         tier.remove(key, timeout_s=_IO_TIMEOUT_S)
-                        removed += 1
-        return removed
 
     def close(self) -> None:
         """Finish the queued fills and close both tiers."""

@@ -24,7 +24,7 @@ from segue.s3.settings import S3Config
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
-from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, open_worker, until_equal
+from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, open_worker
 
 TOKENS = random_tokens(2 * 256 + 48)
 OBJECTS = 6
@@ -36,7 +36,6 @@ CALLS = {
     "get": (object_store.ObjectStoreTier, "get"),
     "publish": (CatalogClient, "publish"),
     "replicas": (CatalogClient, "set_replicas"),
-    "withdraw": (CatalogClient, "remove_demand"),
 }
 
 
@@ -69,9 +68,11 @@ async def run_job(job: dict[str, Any]) -> None:
         if job["operation"] == "checkpoint":
             await worker.save(TOKENS)
         else:
-            placement = worker.counts.placement
-            await until(lambda: worker.ssd.counts.files == OBJECTS and placement.met + placement.already_present)
-            await until_equal(worker.demanded_hashes, [])
+            entries = await worker.lookup(TOKENS)
+            # A restore skips the objects before its sliding window, so it takes one for each boundary to read them all.
+            for count in range(1, len(entries) + 1):
+                await worker.run(worker.plan(entries[:count], TOKENS))
+            await until(lambda: worker.ssd.counts.files == OBJECTS)
             if job["crash"]:
                 await asyncio.sleep(TIMEOUT_S)  # Closing could cancel the call after which the crash is due.
 

@@ -108,11 +108,6 @@ class StorageWorker:
         """Return the number of ready replicas of each chunk of `PROMPT`."""
         return [len(entry.replicas) for entry in await self.lookup()]
 
-    async def demanded_hashes(self) -> list[str]:
-        """Return the chunks that the catalog still wants copied to this SSD."""
-        request = chunks_pb2.ListDemandsRequest(volume_id=self.storage.volume_id)
-        return [demand.hash for demand in (await self.catalog.ListDemands(request, timeout=TIMEOUT_S)).demands]
-
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
         return sorted((self.folder / "v1").rglob(f"{chunk_hash}/{group}/*.safetensors"))
 
