@@ -1,4 +1,4 @@
-"""The KV cache layout of a model, and the objects needed to restore a prefix.
+"""The KV cache layout of a model, and the positions needed to restore a prefix.
 
 Layers with the same KV shape, dtype and attention window form a group. A chunk is stored as one object per group.
 
@@ -6,16 +6,15 @@ The boundary is the number of prefix tokens to restore. For boundary P, a full-a
 and a group with sliding window w needs only [max(0, P - w), P). Keeping w positions works whether or not a model counts
 the query in its window. A chunk without its sliding-window objects is therefore still useful for much later boundaries.
 
-A node is a full chunk or a shorter tail (see `chain`). The boundary may fall inside one, for example because the last
-prompt token must be recomputed for its logits. The whole node is then fetched and its extra rows are ignored.
+The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
+whole chunk is then fetched and its extra rows are ignored.
 
 Frozen (stored caches depend on it): the group names and `Layout.json`, which are part of the model fingerprint.
 """
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Protocol
 
 from segue.continuation.canonical import canonical_json
 from segue.continuation.errors import IdentityError
@@ -105,25 +104,6 @@ class GroupRange:
 
 
 @dataclass(frozen=True, slots=True)
-class ChunkNeed:
-    """An object to fetch, and the positions [start, end) to use from it. `node` is an index into the node list."""
-
-    node: int
-    group: str
-    start: int
-    end: int
-
-
-class Span(Protocol):
-    """Anything that covers the token positions [start, end), such as a chain node."""
-
-    @property
-    def start(self) -> int: ...
-    @property
-    def end(self) -> int: ...
-
-
-@dataclass(frozen=True, slots=True)
 class Layout:
     """The layer groups of a model, ordered by first layer; every layer is in exactly one."""
 
@@ -175,75 +155,3 @@ class Layout:
     def restore_bytes(self, boundary: int) -> int:
         """Return the KV cache bytes copied to the device when restoring the first `boundary` tokens."""
         return sum(group.bytes_per_token * (boundary - group.first_needed(boundary)) for group in self.groups)
-
-
-def needed_chunks(layout: Layout, nodes: Sequence[Span], boundary: int) -> tuple[ChunkNeed, ...]:
-    """Return the objects needed to restore the first `boundary` tokens, ordered by node and then by group.
-
-    Raises:
-        IdentityError: If the nodes are not contiguous from position 0, or end before the boundary.
-    """
-    covered = _covered_tokens(nodes)
-    if boundary > covered:
-        raise IdentityError(
-            f"boundary {boundary} is past the {covered} tokens of the nodes given: pass the whole chain"
-        )
-    needs = layout.needed(boundary)
-    return tuple(
-        ChunkNeed(index, need.group, max(node.start, need.start), min(node.end, need.end))
-        for index, node in enumerate(nodes)
-        for need in needs
-        if node.start < need.end and need.start < node.end
-    )
-
-
-def longest_restorable(layout: Layout, nodes: Sequence[Span], present: Sequence[Collection[str]], limit: int) -> int:
-    """Return the length of the longest prefix that the available objects can restore, which may be 0.
-
-    Args:
-        layout: The model's layer groups.
-        nodes: Contiguous nodes, starting at position 0.
-        present: For each node, the names of the groups whose object is available.
-        limit: The maximum length to return.
-    """
-    boundary = min(limit, _covered_tokens(nodes))
-    if len(present) != len(nodes):
-        raise IdentityError(f"{len(nodes)} nodes but {len(present)} sets of groups: pass one set per node")
-    ranges = {group: _available_ranges(nodes, present, group.name) for group in layout.groups}
-    # Lowering the boundary for one group moves the windows of the others, so repeat until it is stable.
-    while boundary > 0:
-        lowered = min(_longest_for_group(group, ranges[group], boundary) for group in layout.groups)
-        if lowered == boundary:
-            break
-        boundary = lowered
-    return max(boundary, 0)
-
-
-def _covered_tokens(nodes: Sequence[Span]) -> int:
-    position = 0
-    for node in nodes:
-        if node.start != position:
-            raise IdentityError(f"nodes leave a gap: one begins at {node.start}, expected {position}")
-        position = node.end
-    return position
-
-
-def _available_ranges(nodes: Sequence[Span], present: Sequence[Collection[str]], group: str) -> list[tuple[int, int]]:
-    """Return the maximal position ranges [start, end) that the group's available objects cover."""
-    ranges: list[tuple[int, int]] = []
-    for node, groups in zip(nodes, present, strict=True):
-        if group not in groups:
-            continue
-        if ranges and ranges[-1][1] == node.start:
-            ranges[-1] = (ranges[-1][0], node.end)
-        else:
-            ranges.append((node.start, node.end))
-    return ranges
-
-
-def _longest_for_group(group: LayerGroup, ranges: Sequence[tuple[int, int]], limit: int) -> int:
-    for start, end in reversed(ranges):
-        boundary = min(end, limit)
-        if boundary > start and group.first_needed(boundary) >= start:
-            return boundary
-    return 0

@@ -38,7 +38,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from segue.chunks.cost import CostMeter
-from segue.continuation.layout import Layout
+from segue.continuation.layout import GroupRange, Layout
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry, LayerGroup, Model
 from segue.controller.protocol import (
@@ -244,15 +244,6 @@ EventSink = Callable[[Sequence[EngineEvent]], None]
 
 
 # --- KV cache transfer ---
-
-
-@dataclass(frozen=True, slots=True)
-class GroupRange:
-    """Token positions [start, end) in one layer group."""
-
-    group: str
-    start: int
-    end: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,7 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.score import predict_ttft_ms
 from tests.libs.controller.routing.support import (
-    FULL,
     MODEL,
-    WINDOW,
     Case,
     best_of,
     cached_chunks,
@@ -95,19 +93,18 @@ class BruteForce:
             {group.name: tier for group in MODEL.groups if (tier := self.source(entry, group.name))}
             for entry in self.entries
         ]
-        present = [
-            {FULL.name, WINDOW.name} if chunk.end <= resident else set(groups)
-            for chunk, groups in zip(chunks, sources, strict=True)
-        ]
-        for index, last in enumerate(chunks):
-            if last.end <= resident or layouts.longest_restorable(LAYOUT, chunks, present, last.end) != last.end:
+        for last in chunks:
+            objects = [
+                (chunk, group, source.get(group.name))
+                for chunk, source in zip(chunks, sources, strict=True)
+                for group in LAYOUT.groups
+                if max(resident, group.first_needed(last.end)) < chunk.end <= last.end
+            ]
+            if not objects or any(tier is None for _, _, tier in objects):
                 continue
             sizes: Counter[Tier] = Counter()
-            for need in layouts.needed_chunks(LAYOUT, chunks[: index + 1], last.end):
-                chunk = chunks[need.node]
-                if chunk.end > resident:
-                    size = LAYOUT.group(need.group).bytes_per_token * (chunk.end - chunk.start)
-                    sizes[sources[need.node][need.group]] += size
+            for chunk, group, tier in objects:
+                sizes[tier] += group.bytes_per_token * (chunk.end - chunk.start)
             farthest = self.costs.get(max(sizes))
             if farthest is None or last.end - resident >= farthest.break_even_tokens:
                 load_ms = sum(self.transfer_ms(tier, size) for tier, size in sizes.items())

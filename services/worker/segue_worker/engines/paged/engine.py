@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import ChunkEntry
@@ -30,7 +31,6 @@ from segue_worker.engines.base import (
     EngineStats,
     EventSink,
     GroupKV,
-    GroupRange,
     JobEnded,
     PrefillFinished,
     PrefillProgress,

@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from segue.chunks.cost import CostMeter
 from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import (
@@ -44,7 +45,6 @@ from segue_worker.engines.base import (
     EngineStats,
     EventSink,
     GroupKV,
-    GroupRange,
     JobEnded,
     JobStarted,
     PrefillFinished,

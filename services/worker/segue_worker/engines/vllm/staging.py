@@ -10,9 +10,10 @@ import numpy as np
 import numpy.typing as npt
 
 from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.supervision import run_to_completion
-from segue_worker.engines.base import GroupKV, GroupRange
+from segue_worker.engines.base import GroupKV
 from segue_worker.engines.vllm.connection import HostConnection
 from segue_worker.engines.vllm.host import protocol
 

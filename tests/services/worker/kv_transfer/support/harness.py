@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 
 from segue.chunks.cost import CostMeter, ReadCost
-from segue.continuation.layout import needed_chunks
+from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, PrefillCost, Tier
@@ -19,7 +19,7 @@ from segue.controller.wire.convert import from_proto
 from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
-from segue_worker.engines.base import CheckpointRange, ChunkLoad, GroupRange
+from segue_worker.engines.base import CheckpointRange, ChunkLoad
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
 from segue_worker.kv_transfer.storage import Storage, open_storage
@@ -114,14 +114,18 @@ class StorageWorker:
     def plan(self, entries: Sequence[ChunkEntry], tokens: Sequence[int] = PROMPT) -> RestorePlan:
         """Plan to load exactly what prefill needs in order to resume after the last entry."""
         boundary = entries[-1].chunk.end
-        ranges: list[list[GroupRange]] = [[] for _ in entries]
-        for need in needed_chunks(self.model.layout, [entry.chunk for entry in entries], boundary):
-            ranges[need.node].append(GroupRange(need.group, need.start, need.end))
-        chunks = tuple(
-            ChunkLoad(entry, tuple(tokens[entry.chunk.start : entry.chunk.end]), tuple(chunk_ranges))
-            for entry, chunk_ranges in zip(entries, ranges, strict=True)
+        chunks = []
+        for entry in entries:
+            start, end = entry.chunk.start, entry.chunk.end
+            ranges = tuple(
+                GroupRange(needed.group, max(start, needed.start), end)
+                for needed in self.model.layout.needed(boundary)
+                if needed.start < end
+            )
+            chunks.append(ChunkLoad(entry, tuple(tokens[start:end]), ranges))
+        return RestorePlan(
+            AssignmentId("restore", 1), self.model.fingerprint, self.model.owner, boundary, tuple(chunks)
         )
-        return RestorePlan(AssignmentId("restore", 1), self.model.fingerprint, self.model.owner, boundary, chunks)
 
     async def run(
         self, plan: RestorePlan, stop: asyncio.Event | None = None
