@@ -14,11 +14,6 @@ class ByteGate:
         self.used = 0
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
-    @property
-    def waiting(self) -> int:
-        """The number of callers blocked in `acquire`."""
-        return len(self._waiters)
-
     async def acquire(self, size: int) -> None:
         """Wait until `size` bytes are available and take them. A cancelled call takes nothing."""
         if not self._waiters and self._fits(size):

@@ -133,10 +133,6 @@ class ObjectView:
     data: memoryview
     _slots: Mapping[str, TensorSlot] = field(repr=False)
 
-    def slot(self, name: str) -> TensorSlot:
-        """Return the location of `k.<layer>`, `v.<layer>` or `tokens`. Other names raise `KeyError`."""
-        return self._slots[name]
-
     def raw(self, name: str) -> memoryview:
         """Return a view of a tensor's bytes."""
         slot = self._slots[name]

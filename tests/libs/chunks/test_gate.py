@@ -31,7 +31,7 @@ def test_every_caller_that_is_not_cancelled_is_admitted_in_order(callers):
                 tasks.pop(index).cancel()
         await asyncio.wait_for(asyncio.gather(*tasks.values()), 30)
         await asyncio.sleep(0)
-        assert gate.used == gate.waiting == 0
+        assert gate.used == len(gate._waiters) == 0
         assert admitted == list(tasks)
 
     asyncio.run(run())

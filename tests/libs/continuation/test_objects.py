@@ -86,7 +86,7 @@ def test_round_trip(group, tokens, chunk, seed):
     assert view.token_ids().tolist() == tokens
     for layer in group.layers:
         for name, expected in ((f"k.{layer}", keys[layer]), (f"v.{layer}", values[layer])):
-            assert view.slot(name).dtype == group.dtype
+            assert view._slots[name].dtype == group.dtype
             assert view.array(name).dtype == expected.dtype
             assert view.array(name).shape == expected.shape
             assert view.raw(name).tobytes() == view.array(name).tobytes() == expected.tobytes()
@@ -129,7 +129,7 @@ def test_encoding_and_opening_copy_no_tensor(tmp_path):
     view = open_sample(mapped)
     array = view.array("k.2")
     assert np.shares_memory(array, base)
-    assert array.ctypes.data == base.ctypes.data + view.slot("k.2").offset
+    assert array.ctypes.data == base.ctypes.data + view._slots["k.2"].offset
     del base
     view.release()
     with pytest.raises(BufferError):

@@ -35,10 +35,6 @@ class OfferWindows:
         """Return the number of held requests."""
         return len(self._held_for)
 
-    def unanswered(self, process: Process) -> int:
-        """Return the number of offers that the process has not answered."""
-        return self._unanswered[process]
-
     def can_offer(self, request_id: str, process: Process) -> bool:
         """Return whether a slot is reserved for the request, or is free with no other request waiting."""
         if self._reserved_for.get(request_id) == process:

@@ -53,7 +53,7 @@ def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> No
         while (key := windows.wake_next()) is not None:
             woken.append(key)
         for process in (A, B):
-            assert sum(target == process for target in sent.values()) == windows.unanswered(process) <= limit
+            assert sum(target == process for target in sent.values()) == windows._unanswered[process] <= limit
     while len(done) < 60:
         while woken:
             place(woken.pop(0))

@@ -34,7 +34,6 @@ class Descriptor:
         tied_head: Whether the output head shares the embedding matrix.
         extras: The values of the family's `extra_fields`.
         max_context: The longest sequence that can be served exactly.
-        bos: The beginning-of-sequence token id.
         eos: The end-of-sequence token ids.
     """
 
@@ -59,13 +58,12 @@ class Descriptor:
     final_softcap: float | None
     extras: Mapping[str, JsonValue]
     max_context: int
-    bos: int | None
     eos: tuple[int, ...]
 
     def arch(self) -> dict[str, JsonValue]:
         """Return the fields that enter the fingerprint. Changing this mapping invalidates all stored KV cache.
 
-        `max_context`, `bos` and `eos` are left out because they do not affect keys and values.
+        `max_context` and `eos` are left out because they do not affect keys and values.
         """
         return {
             "family": self.family,
@@ -142,7 +140,6 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
         final_softcap=_optional_float(getattr(text_config, "final_logit_softcapping", None)),
         extras={field: getattr(text_config, field) for field in family.extra_fields},
         max_context=max_context,
-        bos=_first_id(text_config.bos_token_id),
         eos=eos if eos else token_ids(text_config.eos_token_id),
     )
 
@@ -152,11 +149,6 @@ def token_ids(value: int | list[int] | None) -> tuple[int, ...]:
     if value is None:
         return ()
     return (int(value),) if isinstance(value, int) else tuple(int(item) for item in value)
-
-
-def _first_id(value: int | list[int] | None) -> int | None:
-    ids = token_ids(value)
-    return ids[0] if ids else None
 
 
 def _max_context(text_config: PreTrainedConfig, family: Family) -> int:

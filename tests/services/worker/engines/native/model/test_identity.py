@@ -41,7 +41,6 @@ def test_the_tiny_model_keeps_its_fingerprint(folder: Path) -> None:
     assert identity.weights == "e31a4c5db509f7610ad854ae279bf23da1fcbef2f865f8ab2c423f441b3c0b6d"
     assert identity.fingerprint == "bc432abf1c6a867e298cc4cfbbab3f8a282f6d224fbea207da1b087cd1868bd4"
     assert descriptor.eos == (1, 5)
-    assert descriptor.bos == 2
     assert descriptor.max_context == 32_768
 
 
