@@ -9,6 +9,7 @@ worker and increases at each restart. A fingerprint identifies a model variant w
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -374,6 +375,11 @@ class PrefillCost:
 
     up_to_tokens: int
     ms_per_token: float
+
+
+def prefill_ms_per_token(costs: Sequence[PrefillCost], context_tokens: int) -> float:
+    """Look up a context length in a non-empty, ascending cost table. Longer contexts use the last entry."""
+    return next((cost for cost in costs if context_tokens <= cost.up_to_tokens), costs[-1]).ms_per_token
 
 
 @dataclass(frozen=True, slots=True)

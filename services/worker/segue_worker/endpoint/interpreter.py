@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from segue.controller.inbox import Inbox
 from segue.controller.protocol import AssignmentId, Cancel, Offer, OfferReply, Pages, Result, Tier
 from segue.controller.worker.effects import (
     Drained,
@@ -111,8 +112,7 @@ class Interpreter:
         # The sink of the offer being handled. It joins `_sinks` only if accepted, since its id may be a duplicate.
         self._offer_sink: ResponseSink | None = None
         self._held_results: list[tuple[ResponseSink, Result]] | None = None
-        self._events: deque[WorkerEvent] = deque()
-        self._dispatching = False
+        self._inbox = Inbox(self._handle)
 
     @property
     def idle(self) -> bool:
@@ -123,19 +123,19 @@ class Interpreter:
 
     def set_epoch(self, epoch: int) -> None:
         """Start accepting offers addressed to the epoch that the catalog gave this process."""
-        self._dispatch(Restarted(epoch))
+        self._inbox.feed(Restarted(epoch))
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
         """Accept or decline an offer. The reply is in `sink` when this returns."""
         self._offer_sink = sink
         try:
-            self._dispatch(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
+            self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
         finally:
             self._offer_sink = None
 
     def cancel(self, assignment: AssignmentId, epoch: int | None = None) -> None:
         """Cancel an assignment. The call is ignored if it gives an epoch other than this process's."""
-        self._dispatch(CancelReceived(Cancel(assignment, self.machine.epoch if epoch is None else epoch)))
+        self._inbox.feed(CancelReceived(Cancel(assignment, self.machine.epoch if epoch is None else epoch)))
 
     def cancel_all(self) -> None:
         for assignment in self.machine.assignments():
@@ -148,16 +148,16 @@ class Interpreter:
 
     def tunnel_lost(self, tunnel_id: int) -> None:
         """Cancel all assignments that were offered on a tunnel."""
-        self._dispatch(TunnelLost(tunnel_id))
+        self._inbox.feed(TunnelLost(tunnel_id))
 
     def drain(self) -> None:
         """Decline all further offers, and set `drained` when the running assignments have ended."""
-        self._dispatch(DrainRequested())
+        self._inbox.feed(DrainRequested())
         self._heartbeats.send_soon()
 
     def expire_drain(self) -> None:
         """Cancel the assignments that have outlived the drain's grace period."""
-        self._dispatch(DrainExpired())
+        self._inbox.feed(DrainExpired())
 
     # --- Engine events ---
 
@@ -187,14 +187,14 @@ class Interpreter:
         match event:
             case JobStarted():
                 admitted.trace.start_prefill()
-                self._dispatch(LaneGranted(assignment))
+                self._inbox.feed(LaneGranted(assignment))
             case PrefillFinished():
                 admitted.trace.start_decode()
                 # Advertise the prompt now: a client that stops the answer early does not wait for the result.
                 self._heartbeats.send_soon()
-                self._dispatch(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
+                self._inbox.feed(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
             case TokensGenerated():
-                self._dispatch(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
+                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
             case RangeCompleted():
                 self._checkpoint(admitted.offer, event.range)
             case JobEnded():
@@ -203,41 +203,35 @@ class Interpreter:
     def _on_job_ended(self, event: JobEnded) -> None:
         assignment = event.assignment
         if event.error:
-            self._dispatch(RunFailed(assignment, event.error, event.invalid))
+            self._inbox.feed(RunFailed(assignment, event.error, event.invalid))
         elif not event.cancelled:
-            self._dispatch(Finished(assignment, event.finish_reason))
+            self._inbox.feed(Finished(assignment, event.finish_reason))
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.
-            self._dispatch(RunFailed(assignment, "the engine shut down"))
-        self._dispatch(Quiesced(assignment))
+            self._inbox.feed(RunFailed(assignment, "the engine shut down"))
+        self._inbox.feed(Quiesced(assignment))
 
     # --- State machine effects ---
 
-    def _dispatch(self, event: WorkerEvent) -> None:
-        """Run an event through the machine. Events caused by its effects wait until all those effects are applied."""
-        self._events.append(event)
-        if self._dispatching:
-            return
-        self._dispatching = True
+    def _handle(self, event: WorkerEvent) -> None:
         try:
-            while self._events:
-                for effect in self.machine.handle(self._events.popleft(), time.monotonic() * 1e3):
-                    self._apply(effect)
+            for effect in self.machine.handle(event, time.monotonic() * 1e3):
+                self._apply(effect)
         except Exception as error:
             # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
             # callbacks and gRPC handlers would only log the error.
             report_crash("worker state machine crashed", error)
             raise
-        finally:
-            self._dispatching = False
 
     def _apply(self, effect: WorkerEffect) -> None:
         match effect:
             case Reserve():
-                self._dispatch(self._reserve(effect.offer))
+                self._inbox.feed(self._reserve(effect.offer))
             case Reply():
                 self._send_reply(effect.reply)
             case StartRestore():
-                self._restores.start(effect.offer, self._admitted[effect.offer.assignment].reservation, self._dispatch)
+                self._restores.start(
+                    effect.offer, self._admitted[effect.offer.assignment].reservation, self._inbox.feed
+                )
             case StartRun():
                 self._engine.submit(effect.assignment)
             case Stop():

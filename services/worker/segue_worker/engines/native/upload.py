@@ -13,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -23,6 +22,7 @@ import torch
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.objects import ObjectView
 from segue.paging.tables import GroupPages
+from segue.supervision import run_to_completion
 from segue_worker.engines.native.attention.kv_cache import HostTensors, KVCache, tensor_names
 
 _INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
@@ -127,14 +127,7 @@ class Uploader:
         """Copy each object into its pages. If cancelled, abort the copy and wait until it has stopped writing."""
         abort = threading.Event()
         copy = asyncio.get_running_loop().run_in_executor(self._executor, self._copy, targets, objects, abort)
-        try:
-            await asyncio.shield(copy)
-        except asyncio.CancelledError:
-            abort.set()
-            while not copy.done():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait([copy])
-            raise
+        await run_to_completion(copy, on_cancel=abort.set)
 
     def _copy(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView], abort: threading.Event) -> None:
         started, size = time.monotonic(), 0

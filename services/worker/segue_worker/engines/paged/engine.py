@@ -13,7 +13,15 @@ from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, DeclineReason, GenerationRequest, Resident, Tier, TierCost
+from segue.controller.protocol import (
+    AssignmentId,
+    DeclineReason,
+    GenerationRequest,
+    Resident,
+    Tier,
+    TierCost,
+    prefill_ms_per_token,
+)
 from segue.paging.admission import AllocationRequest
 from segue.paging.errors import PrefixGoneError, ReservationError
 from segue.paging.pool import PagePool
@@ -41,7 +49,7 @@ from segue_worker.engines.base import (
 )
 from segue_worker.engines.paged.coalescing import PrefillCoalescer
 from segue_worker.engines.paged.job import Job
-from segue_worker.engines.paged.reload_cost import ReloadCost, prefill_ms_per_token
+from segue_worker.engines.paged.reload_cost import ReloadCost
 
 log = get_logger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost, Tier, TierCost
+from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
 from segue.paging.eviction import default_reload_cost
 
 # RAM and peers are left out because they may have evicted a chunk by the time it is needed.
@@ -37,11 +37,6 @@ class ReloadCost:
         fetch_ms = min(_transfer_ms(cost, size) for cost in sources)
         load_ms = sum(_transfer_ms(cost, size) for cost in self._tiers if cost.tier is Tier.GPU)
         return min(recompute_ms, fetch_ms + load_ms + (tokens - durable_tokens) * ms_per_token)
-
-
-def prefill_ms_per_token(costs: Sequence[PrefillCost], tokens: int) -> float:
-    """Look up a prompt length in a non-empty, ascending cost table. Longer prompts use the last entry."""
-    return next((cost for cost in costs if tokens <= cost.up_to_tokens), costs[-1]).ms_per_token
 
 
 def _transfer_ms(cost: TierCost, size: int) -> float:

@@ -18,14 +18,9 @@ from collections.abc import Sequence
 
 from segue.continuation.chain import CHUNK_TOKENS
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost
+from segue.controller.protocol import PrefillCost, prefill_ms_per_token
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings
-
-
-def prefill_ms_per_token(costs: Sequence[PrefillCost], context_tokens: int) -> float:
-    """Look up the prefill rate at a context length. `costs` must be sorted by length and not empty."""
-    return next((cost for cost in costs if context_tokens <= cost.up_to_tokens), costs[-1]).ms_per_token
 
 
 def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:

@@ -18,8 +18,7 @@ from cachetools import TTLCache
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.chain import TAIL_TOKENS
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost, Tier, TierCost
-from segue_worker.kv_transfer.restore.budget import prefill_ms_per_token
+from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
 
 NEVER_BREAKS_EVEN = 1 << 20
 """A break-even length in tokens that exceeds any context."""
