@@ -36,13 +36,16 @@ class Staging:
         for slot in range(_CAPTURE_SLOT + 1, SLOTS):
             self._load_slots.put_nowait(slot)
 
-    async def load(self, holder: int, pages: protocol.PageKeys, parts: Sequence[tuple[GroupRange, ObjectView]]) -> bool:
-        """Copy ranges of stored objects into vLLM's prefix cache as `pages`, and return whether that succeeded."""
+    async def load(self, job_id: int, pages: protocol.PageKeys, parts: Sequence[tuple[GroupRange, ObjectView]]) -> bool:
+        """Copy ranges of stored objects into vLLM's prefix cache as `pages`, and return whether that succeeded.
+
+        The loaded pages stay pinned in vLLM until the job `job_id` is released.
+        """
         slot = await self._load_slots.get()
         try:
             with self.meter.reading() as sample:
                 size = await run_to_completion(asyncio.to_thread(self._write, slot, parts))
-                copied = await run_to_completion(self._host.copy(protocol.Load(holder, slot, pages)))
+                copied = await run_to_completion(self._host.copy(protocol.Load(job_id, slot, pages)))
                 sample.bytes = size if copied else 0
         finally:
             self._load_slots.put_nowait(slot)

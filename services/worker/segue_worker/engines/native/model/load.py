@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 
 # Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
 _REVISION = 1
-# The fingerprint's name for the output layer's matrix product, by device. Changing one would invalidate stored caches.
-_HEAD_PRODUCTS = {"cpu": "wxt", "cuda": "linear"}
+# `Variant.head_product` for each device type; "wxt" is short for W·xᵀ. These are only labels and select no code, but
+# they are hashed into the fingerprint, so changing one would invalidate stored caches.
+_HEAD_PRODUCT_LABELS = {"cpu": "wxt", "cuda": "linear"}
 _VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
 DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
@@ -73,7 +74,7 @@ def resolve_device(device: str) -> torch.device:
         resolved = torch.device(device)
     except RuntimeError as error:
         raise UnsupportedDeviceError(f"device {device!r} is unknown", "Use auto, cpu, cuda or cuda:N") from error
-    if resolved.type not in _HEAD_PRODUCTS:
+    if resolved.type not in ("cpu", "cuda"):
         raise UnsupportedDeviceError(f"device type {resolved.type!r} is not supported", "Use auto, cpu, cuda or cuda:N")
     if resolved.type == "cuda" and (resolved.index or 0) >= torch.cuda.device_count():
         raise UnsupportedDeviceError(
@@ -143,7 +144,9 @@ def inspect(
     target = resolve_device(device)
     resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
     check_quantization(quantization, target)
-    return descriptor, Variant(target.type, resolved, quantization, RECIPE, _HEAD_PRODUCTS[target.type], _REVISION)
+    return descriptor, Variant(
+        target.type, resolved, quantization, RECIPE, _HEAD_PRODUCT_LABELS[target.type], _REVISION
+    )
 
 
 def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
