@@ -153,6 +153,16 @@ def local_cluster(option: str) -> LocalCluster:
         fail(str(error))
 
 
+def cluster_addresses(
+    router: str | None, catalog: str | None, api_url: str | None = None
+) -> tuple[str, str | None, str | None]:
+    """Return the addresses that a command was given. Without a router, the local cluster supplies the missing ones."""
+    if router is not None:
+        return router, catalog, api_url
+    local = local_cluster("--router HOST:PORT")
+    return local.router, catalog or local.catalog, api_url or local.api_url
+
+
 def fail(message: str) -> NoReturn:
     """Print `message` to standard error, prefixed with the command's name, and exit with code 1."""
     sys.stderr.write(f"{_COMMAND_NAME.get()}: {message}\n")

@@ -18,8 +18,8 @@ from segue_cli.connection import (
     KeyFile,
     Router,
     Target,
+    cluster_addresses,
     fail,
-    local_cluster,
     run_async,
 )
 from segue_cli.embedded.ports import PortTakenError, port_is_free
@@ -43,9 +43,7 @@ def dashboard(
     # Importing the HTTP server would slow every other command down.
     from segue_cli.dashboard.server import serve_dashboard
 
-    if router is None:
-        local = local_cluster("--router HOST:PORT")
-        router, catalog, url = local.router, catalog or local.catalog, url or local.api_url
+    router, catalog, url = cluster_addresses(router, catalog, url)
     if url is not None and not _is_http_url(url):
         fail(f"--url {url!r} is not a URL: use the form http://HOST:PORT/v1")
     if port and not port_is_free(port):

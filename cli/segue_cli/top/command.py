@@ -25,9 +25,9 @@ from segue_cli.connection import (
     KeyFile,
     Router,
     Target,
+    cluster_addresses,
     describe_error,
     fail,
-    local_cluster,
     run,
     run_async,
 )
@@ -52,9 +52,7 @@ def top(
     key_file: KeyFile = None,
 ) -> None:
     """Watch workers, queues, KV cache usage, hit rate by tier and TTFT. Press Ctrl-C to exit."""
-    if router is None:
-        local = local_cluster("--router HOST:PORT")
-        router, catalog = local.router, catalog or local.catalog
+    router, catalog, _ = cluster_addresses(router, catalog)
     target = Target(router, ca_file, cert_file, key_file)
 
     async def show_summary() -> None:
