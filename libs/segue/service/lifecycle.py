@@ -110,6 +110,8 @@ class Service:
         task = self._tasks.create_task(self._stop_on_crash(work, name), name=name)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
+        # A task that is cancelled before its first step never awaits `work`, and Python would warn about that.
+        task.add_done_callback(lambda _: work.close())
         return task
 
     async def start(self, listen: str | None = None) -> int:
