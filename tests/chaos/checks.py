@@ -18,7 +18,7 @@ from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
 _ZERO_AT_REST = {
-    "ingress": ("running", "upstream_active", "request_memory_bytes"),
+    "ingress": ("requests_in_flight", "request_memory_bytes"),
     "router": ("active", "queue_length", "uncovered", "pool_held", "pool_routes", "pool_bound"),
     "worker": (
         *("active", "decoding", "waiting", "pages_reserved", "pages_loading", "pages_evicting"),

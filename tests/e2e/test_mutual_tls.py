@@ -205,7 +205,7 @@ async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secure
     both = old.certificate + new.certificate
     processes = [(Role(name), "worker-0") for name in cluster.metrics_urls]
     processes += [(Role.WORKER, name) for name in cluster.workers]
-    losses = await secured.metric(Role.INGRESS, "router_tunnels_losses_total")
+    losses = sum("router lost" in line for line in secured.log)
     for step, (authority, bundle) in enumerate(((old, both), (new, both), (new, new.certificate)), 1):
         for role in Role:
             replace(authority.issue_role(role), ca=bundle).write(pki.folder / role)
@@ -214,7 +214,7 @@ async def test_cluster_works_before_and_after_its_ca_is_replaced(secured: Secure
                 break
         await chat_and_store_a_response(deployment)
     pki.authority = new
-    assert await secured.metric(Role.INGRESS, "router_tunnels_losses_total") == losses
+    assert sum("router lost" in line for line in secured.log) == losses
     assert not [line for line in secured.log if "worker disconnected" in line]
 
     # The new catalog process has never trusted the old CA, and its clients keep the channels that they started with.

@@ -73,7 +73,7 @@ class Client:
             output.prompt_logprobs += [entry.logprob for entry in batch.prompt_logprobs]
             return True
 
-        client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, max_router_losses=5, slice_tokens=slice_tokens)
+        client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
         output.result = await client.generate(request, on_tokens, shared)
         return output
 

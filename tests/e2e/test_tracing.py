@@ -40,7 +40,7 @@ async def test_restored_request_has_a_span_for_every_phase(deployment: Deploymen
 
     async def hit_tokens(tier: str) -> float:
         url = deployment.cluster.metrics_urls["ingress"]
-        return await read_metric(deployment.http, url, "segue_ingress_cache_hit_tokens_total", tier=tier)
+        return await read_metric(deployment.http, url, "segue_ingress_prompt_tokens_cached_total", tier=tier)
 
     hits_before = {tier: await hit_tokens(tier) for tier in ("gpu", "ram", "ssd", "peer", "object")}
     trace_id, caller_id = secrets.token_hex(16), secrets.token_hex(8)

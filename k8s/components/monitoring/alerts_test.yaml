@@ -61,12 +61,12 @@ tests:
               runbook: docs/runbook.md#segueoverloaded
   - interval: 1m
     input_series:
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="10.0", namespace="bad"}', values: 0+90x30}
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="30.0", namespace="bad"}', values: 0+100x30}
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="+Inf", namespace="bad"}', values: 0+100x30}
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="10.0", namespace="good"}', values: 0+97x30}
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="30.0", namespace="good"}', values: 0+100x30}
-      - {series: 'segue_ingress_ttft_seconds_bucket{le="+Inf", namespace="good"}', values: 0+100x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="10.0", namespace="bad"}', values: 0+90x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="30.0", namespace="bad"}', values: 0+100x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="+Inf", namespace="bad"}', values: 0+100x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="10.0", namespace="good"}', values: 0+97x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="30.0", namespace="good"}', values: 0+100x30}
+      - {series: 'segue_ingress_time_to_first_token_seconds_bucket{le="+Inf", namespace="good"}', values: 0+100x30}
     alert_rule_test:
       - {alertname: SegueFirstTokenSlow, eval_time: 14m}
       - alertname: SegueFirstTokenSlow
@@ -238,10 +238,10 @@ tests:
               runbook: docs/runbook.md#seguecheckpointsdropped
   - interval: 1m
     input_series:
-      - {series: 'segue_router_tls_certificate_expiry_timestamp_seconds{instance="bad"}', values: 1000000x10}
-      - {series: 'segue_router_tls_ca_expiry_timestamp_seconds{instance="bad"}', values: 1000000x10}
-      - {series: 'segue_worker_tls_ca_expiry_timestamp_seconds{instance="ca"}', values: 1000000x10}
-      - {series: 'segue_worker_tls_certificate_expiry_timestamp_seconds{instance="good"}', values: 1300000x10}
+      - {series: 'segue_router_tls_expiry_timestamp_seconds{certificate="own", instance="bad"}', values: 1000000x10}
+      - {series: 'segue_router_tls_expiry_timestamp_seconds{certificate="ca", instance="bad"}', values: 1000000x10}
+      - {series: 'segue_worker_tls_expiry_timestamp_seconds{certificate="ca", instance="ca"}', values: 1000000x10}
+      - {series: 'segue_worker_tls_expiry_timestamp_seconds{certificate="own", instance="good"}', values: 1300000x10}
     alert_rule_test:
       - {alertname: SegueCertificateExpiring, eval_time: 4m}
       - alertname: SegueCertificateExpiring

@@ -38,7 +38,7 @@ spec:
             summary: Requests have been queueing at the routers for 15 minutes.
             runbook: docs/runbook.md#segueoverloaded
         - alert: SegueFirstTokenSlow
-          expr: histogram_quantile(0.95, sum by (namespace, le) (rate(segue_ingress_ttft_seconds_bucket[5m]))) > 10
+          expr: histogram_quantile(0.95, sum by (namespace, le) (rate(segue_ingress_time_to_first_token_seconds_bucket[5m]))) > 10
           for: 15m
           labels: {severity: warning}
           annotations:
@@ -133,7 +133,7 @@ spec:
       rules:
         - alert: SegueCertificateExpiring
           expr: |
-            min by (namespace, job, instance) ({__name__=~"segue_.+_tls_(certificate|ca)_expiry_timestamp_seconds"})
+            min by (namespace, job, instance) ({__name__=~"segue_.+_tls_expiry_timestamp_seconds"})
               - time() < 14 * 86400
           for: 5m
           labels: {severity: warning}

@@ -35,6 +35,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, NoReturn, TypeVar
 
+import uvloop
+
 from segue.service import logs, telemetry
 from segue.service.auth.interceptor import AccessCounters
 from segue.service.auth.tls_files import TlsCounters
@@ -291,7 +293,7 @@ def run(settings: S, build: Build[S]) -> int:
     """Configure logging and run a service on a new event loop. Return the exit status."""
     logs.configure(settings.service, settings.log_level, settings.log_format)
     _raise_open_file_limit()
-    with asyncio.Runner(loop_factory=_loop_factory(settings.uvloop)) as runner:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(serve(settings, build))
 
 
@@ -319,17 +321,6 @@ def _freeze_heap() -> None:
     """
     gc.collect()
     gc.freeze()
-
-
-def _loop_factory(use_uvloop: bool) -> Callable[[], asyncio.AbstractEventLoop] | None:
-    if use_uvloop:
-        try:
-            import uvloop
-        except ImportError:
-            return None
-        factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-        return factory
-    return None
 
 
 def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

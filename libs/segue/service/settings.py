@@ -121,8 +121,6 @@ class ServiceSettings(BaseSettings):
             "shutdown_grace_s",
             "shutdown_delay_s",
             "keepalive_s",
-            "max_message_bytes",
-            "uvloop",
         }
     )
     """Settings that can be given once for all services."""
@@ -156,9 +154,6 @@ class ServiceSettings(BaseSettings):
         le=3_600,
         description="Idle seconds before a gRPC connection is pinged; use the same value for all services",
     )
-    max_message_bytes: Annotated[ByteSize, TRANSPORT] = Field(
-        ByteSize(64 << 20), ge=1 << 20, le=1 << 30, description="Maximum size of a gRPC message, sent or received"
-    )
     startup_wait_s: Annotated[float, LIFECYCLE] = Field(
         60.0, ge=0, le=3_600, description="Seconds to wait at startup for the catalog, etcd or the object store"
     )
@@ -171,7 +166,6 @@ class ServiceSettings(BaseSettings):
         le=300,
         description="Seconds to keep accepting requests after turning unready, so that load balancers can notice",
     )
-    uvloop: Annotated[bool, TEST_ONLY] = Field(True, description="Use the uvloop event loop if it is installed")
 
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:

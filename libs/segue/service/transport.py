@@ -44,12 +44,11 @@ class Transport:
     @classmethod
     def of(cls, settings: ServiceSettings) -> Transport:
         return cls(
-            settings.keepalive_s,
-            int(settings.max_message_bytes),
-            settings.tls_cert_file,
-            settings.tls_key_file,
-            settings.tls_ca_file,
-            Role(settings.service) if settings.tls_cert_file else None,
+            keepalive_s=settings.keepalive_s,
+            cert_file=settings.tls_cert_file,
+            key_file=settings.tls_key_file,
+            ca_file=settings.tls_ca_file,
+            role=Role(settings.service) if settings.tls_cert_file else None,
         )
 
     @cached_property

@@ -47,7 +47,7 @@ class Ingress:
     server: HttpServer
 
     async def report_status(self, service: Service) -> None:
-        """Update readiness and the memory gauges until cancelled."""
+        """Update readiness and the memory gauge until cancelled."""
         api = self.api
         while True:
             reason = None
@@ -58,7 +58,6 @@ class Ingress:
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
                 await service.set_ready(reason)
-            api.metrics.counters.token_cache_bytes = api.token_cache.size_bytes
             api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
             with suppress(TimeoutError):
                 async with asyncio.timeout(_STATUS_INTERVAL_S):
@@ -73,7 +72,8 @@ class Ingress:
         await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
         self.server.stop()
         if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
-            log.warning("shutdown grace period is over; aborting requests", requests=self.api.metrics.counters.running)
+            unfinished = self.api.metrics.counters.requests_in_flight
+            log.warning("shutdown grace period is over; aborting requests", requests=unfinished)
             self.api.abort_requests.set()
             await self.server.wait_stopped(max(0.1, deadline - loop.time()))
 
@@ -93,21 +93,18 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     tenants = _load_tenants(settings)
     tokenizers = await _load_tokenizers(settings)
     registry = await service.enter(Registry())
-    tunnels = RouterTunnels(settings.routers, service.transport, registry, dns_refresh_s=settings.dns_refresh_s)
+    tunnels = RouterTunnels(settings.routers, service.transport, registry)
     catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
     api = ApiContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),
         memory=MemoryBudget(int(settings.request_memory_bytes)),
-        directory=ModelDirectory(catalog, tokenizers, settings.models_refresh_s),
+        directory=ModelDirectory(catalog, tokenizers),
         router_client=RouterClient(
-            tunnels,
-            router_wait_s=settings.router_wait_s,
-            max_router_losses=settings.max_router_losses,
-            slice_tokens=settings.output_slice_tokens,
+            tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens
         ),
         response_store=ResponseStoreClient(catalog),
-        token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
+        token_cache=TokenCache(int(settings.token_cache_bytes)),
         grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
     )
@@ -120,7 +117,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     service.metrics.export("models", api.directory.counters)
     service.metrics.export("response_store", api.response_store.counters)
     service.metrics.export("keys", tenants.key_counters)
-    service.metrics.export("rate_limited", tenants.rate_limit_counters)
+    service.metrics.export("", tenants.rate_limit_counters)
 
     service.spawn(tenants.run(), "keys file reload")
     service.spawn(tunnels.run(), "router tunnels")

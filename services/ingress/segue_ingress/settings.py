@@ -12,8 +12,6 @@ from segue.continuation.tenancy import SECRET_BYTES
 from segue.service.settings import Address, Group, ServiceSettings, is_loopback
 
 LIMITS = Group("Request limits")
-TOKEN_CACHE = Group("Token cache (keeps a chat's token ids stable across turns)")
-UPSTREAM = Group("Router and catalog connections")
 
 
 def _check_named_path(value: str) -> str:
@@ -75,6 +73,11 @@ class IngressSettings(ServiceSettings):
     cors_origins: tuple[str, ...] = Field(
         (), description="Origins whose web pages may call the API, such as https://app.example, or * for all"
     )
+    token_cache_bytes: ByteSize = Field(
+        ByteSize(8 << 20),
+        ge=0,
+        description="Memory per tenant and model that keeps a chat's token ids stable across turns; 0 disables it",
+    )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
         600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"
@@ -90,31 +93,11 @@ class IngressSettings(ServiceSettings):
         ge=1 << 20,
         description="Memory for the bodies and prompts of all requests in flight; further requests get 429",
     )
-    client_stall_timeout_s: Annotated[float, LIMITS] = Field(
-        30.0, gt=0, le=3_600, description="Cancel a request whose client reads nothing for this many seconds"
-    )
-
-    token_cache_bytes: Annotated[ByteSize, TOKEN_CACHE] = Field(
-        ByteSize(8 << 20), ge=0, description="Capacity per tenant and model, at 4 bytes per token; 0 disables it"
-    )
-    token_cache_max_tenants: Annotated[int, TOKEN_CACHE] = Field(
-        256, ge=1, description="Maximum cached (tenant, model) pairs; the least recently used pair is evicted"
-    )
-
-    models_refresh_s: Annotated[float, UPSTREAM] = Field(
-        3.0, gt=0, le=300, description="Seconds between polls of the catalog's model list"
-    )
-    dns_refresh_s: Annotated[float, UPSTREAM] = Field(
-        5.0, gt=0, le=3_600, description="Seconds between DNS lookups of the router hostnames"
-    )
-    output_slice_tokens: Annotated[int, UPSTREAM] = Field(
+    output_slice_tokens: Annotated[int, LIMITS] = Field(
         1_024, ge=1, description="Output tokens for which KV cache is reserved at a time; longer answers run in slices"
     )
-    router_wait_s: Annotated[float, UPSTREAM] = Field(
+    router_wait_s: Annotated[float, LIMITS] = Field(
         5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"
-    )
-    max_router_losses: Annotated[int, UPSTREAM] = Field(
-        5, ge=0, le=100, description="Maximum number of times that a request fails over to another router"
     )
 
     @property

@@ -136,7 +136,7 @@ async def test_unusable_files_fail_a_start_but_not_a_running_server(
         CA.issue_role(Role.WORKER, timedelta(days=1)).write(tmp_path)
         counters = transport.tls.counters()
         assert (counters.reload_failing, counters.reloads) == (0, 1)
-        assert counters.certificate_expiry_timestamp_seconds == pytest.approx(time.time() + 86_400, abs=600)
+        assert counters.expiry_timestamp_seconds["own"] == pytest.approx(time.time() + 86_400, abs=600)
 
 
 async def test_missing_files_never_mean_plaintext(tmp_path: Path) -> None:

@@ -194,16 +194,15 @@ async def test_crashed_background_task_shuts_down_with_status_1() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "flags", "reason"),
+    ("fault", "reason"),
     [
-        ("crash-task", (), "background task 'sample task' crashed"),
-        ("crash-thread", (), "thread 'sample thread' crashed"),
-        ("crash-timer", (), "event loop callback crashed"),
-        ("crash-timer", ("--no-uvloop",), "event loop callback crashed"),
+        ("crash-task", "background task 'sample task' crashed"),
+        ("crash-thread", "thread 'sample thread' crashed"),
+        ("crash-timer", "event loop callback crashed"),
     ],
 )
-async def test_a_crash_turns_a_ready_service_unready_and_exits(fault: str, flags: tuple[str, ...], reason: str) -> None:
-    async with sample(*flags, fault=fault) as service:
+async def test_a_crash_turns_a_ready_service_unready_and_exits(fault: str, reason: str) -> None:
+    async with sample(fault=fault) as service:
         await wait_until_ready(service)
         service.process.send_signal(signal.SIGUSR1)
         assert await service.wait_for_exit() == 1
@@ -260,10 +259,3 @@ async def test_wrong_settings_exit_2_with_one_line() -> None:
         errors = await service.errors()
         assert errors.count("\n") == 1
         assert "--shutdown-grace-s=soon" in errors
-
-
-async def test_without_uvloop() -> None:
-    async with sample("--no-uvloop") as service:
-        await wait_until_ready(service)
-        service.process.send_signal(signal.SIGTERM)
-        assert await service.wait_for_exit() == 0

@@ -203,14 +203,14 @@ def test_help_shows_variable_default_and_description(capsys: pytest.CaptureFixtu
     assert exited.value.code == 0
     shown = " ".join(capsys.readouterr().out.split())
     for name, info in RouterSettings.model_fields.items():
-        hidden = name in ("crash_after", "uvloop")
+        hidden = name == "crash_after"
         assert (str(info.description) in shown) == (not hidden)
         assert (f"SEGUE_ROUTER_{name.upper()}" in shown) == (not hidden and name not in ("limits", "pool"))
     assert shown.index("General:") < shown.index("Retries: --attempts") < shown.index("Startup and shutdown:")
     assert "[router.pool]" in shown
     assert "Testing" not in shown
     assert "--no-eager" in shown
-    assert "default: 64.0MiB" in shown
+    assert "default: 1.0MiB" in shown
     assert "default-secret" not in shown
 
 

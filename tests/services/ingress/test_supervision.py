@@ -35,6 +35,8 @@ def crash(*_: object) -> NoReturn:
 @pytest.mark.slow
 async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
     monkeypatch.setattr(lifecycle, "_freeze_heap", lambda: None)
+    monkeypatch.setattr("segue_ingress.upstream.model_directory._REFRESH_INTERVAL_S", 0.05)
+    monkeypatch.setattr("segue_ingress.upstream.router_tunnels._DNS_REFRESH_S", 0.05)
     built: list[Ingress] = []
 
     async def build(settings: IngressSettings, service: lifecycle.Service) -> None:
@@ -48,8 +50,6 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
             "catalog": catalog.address,
             "models": (f"m={folder}",),
             "tenant_secret": SECRET,
-            "models_refresh_s": 0.05,
-            "dns_refresh_s": 0.05,
         }
         assert await lifecycle.serve(IngressSettings(**fields), build) == lifecycle.EXIT_FAILED
     assert built[0].api.not_ready_reason == "stopping"
@@ -63,7 +63,9 @@ async def test_the_prompt_thread_survives_a_failed_step() -> None:
     assert await offload(lambda: 1) == 1
 
 
-async def test_an_unresolvable_router_does_not_hide_the_next(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unresolvable_router_does_not_hide_the_next(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     resolve = socket.getaddrinfo
 
     def lookup(host: str, *rest: Any, **options: Any) -> Any:
@@ -77,4 +79,4 @@ async def test_an_unresolvable_router_does_not_hide_the_next(folder: Path, monke
         running(folder, generates([]), routers=("gone.invalid:1", router.address)) as harness,  # waits for one tunnel
     ):
         assert (await harness.chat()).status_code == 200
-        assert harness.ingress.tunnels.counters.resolve_failures > 0
+        assert "router name cannot be resolved" in caplog.text

@@ -97,7 +97,7 @@ class Process:
 def _on_free_ports(service: str, settings: dict[str, str]) -> Process:
     api, metrics = free_ports(2)
     addresses = {"listen": f"127.0.0.1:{api}", "metrics_listen": f"127.0.0.1:{metrics}"}
-    return Process(service, {**addresses, "uvloop": "false", **settings})
+    return Process(service, {**addresses, **settings})
 
 
 def catalog_process(etcd_endpoint: str, s3_settings: dict[str, str], lease_ttl_s: int = 10) -> Process:

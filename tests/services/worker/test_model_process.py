@@ -95,7 +95,7 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
 async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
     catalog: Process, s3_settings: dict[str, str], tmp_path: Path
 ) -> None:
-    settings = {"model": str(write_random_model(tmp_path)), "vllm_timeout_s": "20", "uvloop": "true"}
+    settings = {"model": str(write_random_model(tmp_path)), "vllm_timeout_s": "20"}
     worker = worker_process(catalog, **(vllm_settings() | s3_settings | settings)).start()
     try:
         await until(lambda: "starting vLLM" in worker.output)

@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from segue.counters import counter, gauge
+from segue.counters import counter, gauge, gauge_by
 from segue.service.access import SERVER_ROLES, Role
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -47,8 +47,9 @@ class Pems:
 class TlsCounters:
     """Exported as `segue_<service>_tls_*`."""
 
-    certificate_expiry_timestamp_seconds: int = gauge("Unix time at which the certificate chain in use expires")
-    ca_expiry_timestamp_seconds: int = gauge("Unix time at which the CA of the certificate in use expires")
+    expiry_timestamp_seconds: dict[str, int] = gauge_by(
+        "certificate", ("own", "ca"), "Unix time at which the certificate chain in use, or its CA, expires"
+    )
     reload_failing: int = gauge("1 while the TLS files are unusable and their previous contents stay in use")
     reloads: int = counter("Changes of the TLS files that took effect")
 
@@ -145,8 +146,7 @@ class TlsFiles:
                 remedy="renew them, or correct the clock",
             )
         self._pems = pems
-        self._counters.certificate_expiry_timestamp_seconds = int(end.timestamp())
-        self._counters.ca_expiry_timestamp_seconds = int(ca_end.timestamp())
+        self._counters.expiry_timestamp_seconds = {"own": int(end.timestamp()), "ca": int(ca_end.timestamp())}
 
     def _check_key(self, pem: bytes, certificate: x509.Certificate) -> None:
         remedy = "give the certificate's unencrypted ECDSA or RSA key in PEM format"

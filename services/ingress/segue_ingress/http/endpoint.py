@@ -78,7 +78,7 @@ class Exchange:
     def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
         self.request_id = new_request_id()
         self.request = request
-        self.response = ResponseWriter(request.scope, send, self.request_id, context.settings.client_stall_timeout_s)
+        self.response = ResponseWriter(request.scope, send, self.request_id)
         self.memory = Reservation(context.memory)
         self.errors = errors
         self.resources = ExitStack()
@@ -98,9 +98,9 @@ class Exchange:
         """
         settings, counters = self._context.settings, self._context.metrics.counters
         raw = await read_body(self.request, int(settings.max_body_bytes), self.memory)
-        if counters.running >= settings.max_requests:
+        if counters.requests_in_flight >= settings.max_requests:
             raise overloaded(f"{settings.max_requests} requests are being served already.", 1.0)
-        counters.running += 1
+        counters.requests_in_flight += 1
         self.resources.callback(self._release_slot)
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         self.memory.add(await self.offload(lambda: estimate_memory(raw)))
@@ -137,7 +137,7 @@ class Exchange:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _release_slot(self) -> None:
-        self._context.metrics.counters.running -= 1
+        self._context.metrics.counters.requests_in_flight -= 1
 
     async def _wait_for_disconnect(self) -> None:
         while (await self.request.receive())["type"] != "http.disconnect":
@@ -179,7 +179,7 @@ class Endpoint:
             return response.status
         except ClientDisconnectedError as error:
             _drop_tracebacks(error)
-            return self._record_disconnect(span)
+            return _record_disconnect(span)
         except ApiError as error:
             _drop_tracebacks(error)
             return await self._send_error(exchange, error, span)
@@ -203,13 +203,13 @@ class Endpoint:
             else:
                 await response.send_json(body, error.status, error.headers())
         except ClientDisconnectedError:
-            return self._record_disconnect(span)
+            return _record_disconnect(span)
         return error.status
 
-    def _record_disconnect(self, span: Span) -> int:
-        self._context.metrics.counters.disconnects += 1
-        span.set_attribute("segue.client_disconnected", True)
-        return _STATUS_CLIENT_DISCONNECTED
+
+def _record_disconnect(span: Span) -> int:
+    span.set_attribute("segue.client_disconnected", True)
+    return _STATUS_CLIENT_DISCONNECTED
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:

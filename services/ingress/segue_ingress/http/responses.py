@@ -13,6 +13,7 @@ from segue_ingress.errors import ClientDisconnectedError
 from segue_ingress.http.connection import FLOW_CONTROL
 
 _SLICE_BYTES = 16 << 10
+_STALL_TIMEOUT_S = 30.0
 _EVENT_STREAM_HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
     "cache-control": "no-cache",
@@ -23,7 +24,7 @@ _EVENT_STREAM_HEADERS = {
 class ResponseWriter:
     """The response to one request. Call `send_json` once, or `send_event` repeatedly and then `end_stream`.
 
-    Every method raises `ClientDisconnectedError` if the client reads nothing for `stall_timeout_s` seconds.
+    Every method raises `ClientDisconnectedError` if the client reads nothing for `_STALL_TIMEOUT_S`.
 
     Attributes:
         headers: Sent with the response, whether it is a success or an error.
@@ -31,11 +32,10 @@ class ResponseWriter:
             still have its own status.
     """
 
-    def __init__(self, scope: Scope, send: Send, request_id: str, stall_timeout_s: float) -> None:
+    def __init__(self, scope: Scope, send: Send, request_id: str) -> None:
         self._asgi_send = send
         self._flow: FlowControl = scope["state"][FLOW_CONTROL]
         self.headers = {"x-request-id": request_id}
-        self._stall_timeout_s = stall_timeout_s
         self.streaming = False
 
     async def send_json(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
@@ -73,7 +73,7 @@ class ResponseWriter:
     async def _send(self, message: Message) -> None:
         try:
             if self._flow.write_paused:
-                async with asyncio.timeout(self._stall_timeout_s):
+                async with asyncio.timeout(_STALL_TIMEOUT_S):
                     await self._asgi_send(message)
             else:  # This cannot block, and a timer would cost half as much as the write.
                 await self._asgi_send(message)

@@ -158,8 +158,7 @@ class Generation:
         finished = await self._finish(choice, result)
         counters = self._api.metrics.counters
         counters.prompt_tokens += finished.prompt_tokens
-        counters.cached_tokens += finished.cached_tokens
-        counters.completion_tokens += finished.completion_tokens
+        counters.generation_tokens += finished.completion_tokens
         restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
         self._api.metrics.count_cache_hits(finished.cached_tokens, restored)
         await self._emit(choice, [finished])
@@ -255,10 +254,9 @@ def _choice_bytes(request: InferenceRequest, routed: GenerationRequest) -> int:
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
     if prompt.spliced_tokens:
-        counters.token_cache_hits += 1
-        counters.token_cache_spliced_tokens += prompt.spliced_tokens
+        counters.token_cache_lookups["hit"] += 1
     elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.
-        counters.token_cache_misses += 1
+        counters.token_cache_lookups["miss"] += 1
 
 
 def _cached_tokens(usage: Usage | None, prompt_tokens: int) -> int:

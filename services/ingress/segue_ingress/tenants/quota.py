@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from segue.counters import counter
+from segue.counters import counter_by
 from segue_ingress.errors import ApiError
 from segue_ingress.tenants.keys_file import Limits
 
@@ -23,11 +23,11 @@ _CONCURRENCY_RETRY_S = 1.0  # The end of a running request cannot be predicted.
 
 @dataclass
 class RateLimitCounters:
-    """Totals over all tenants, exported as `segue_ingress_rate_limited_*`."""
+    """Totals over all tenants, exported as `segue_ingress_*`."""
 
-    by_requests: int = counter("Requests refused by their tenant's requests_per_minute")
-    by_tokens: int = counter("Requests refused by their tenant's tokens_per_minute")
-    by_concurrency: int = counter("Requests refused by their tenant's concurrent_requests")
+    rate_limited: dict[str, int] = counter_by(
+        "limit", ("requests", "tokens", "concurrency"), "Requests refused by a limit of their tenant"
+    )
 
 
 class _Bucket:
@@ -141,20 +141,20 @@ class Quota:
     def _refusal(self, prompt_tokens: int) -> ApiError | None:
         """Return the error of the limit with the longest wait, so that a retry after that wait passes all limits."""
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
-            self._counters.by_tokens += 1
+            self._counters.rate_limited["tokens"] += 1
             return _rate_limited(
                 f"The prompt has {prompt_tokens} tokens, more than the limit of {self._tokens.limit} tokens per "
                 "minute: shorten it, or ask the operator for a higher limit."
             )
         requests_wait_s, tokens_wait_s = self._requests.wait_s(1), self._tokens.wait_s(prompt_tokens)
         if tokens_wait_s > requests_wait_s:
-            self._counters.by_tokens += 1
+            self._counters.rate_limited["tokens"] += 1
             limit, wait_s = f"{self._tokens.limit} tokens per minute", tokens_wait_s
         elif requests_wait_s:
-            self._counters.by_requests += 1
+            self._counters.rate_limited["requests"] += 1
             limit, wait_s = f"{self._requests.limit} requests per minute", requests_wait_s
         elif self._max_running is not None and self.running >= self._max_running:
-            self._counters.by_concurrency += 1
+            self._counters.rate_limited["concurrency"] += 1
             message = f"The limit of {self._max_running} concurrent requests is reached: try again when one has ended."
             return _rate_limited(message, _CONCURRENCY_RETRY_S)
         else:

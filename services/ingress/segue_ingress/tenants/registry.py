@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
-from segue.counters import counter, gauge
+from segue.counters import gauge
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError
 from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, key_digest, parse, read_text
@@ -38,8 +38,6 @@ class Tenant:
 class KeyCounters:
     """Exported as `segue_ingress_keys_*`."""
 
-    active: int = gauge("API keys that are accepted")
-    reloads: int = counter("Changes to the keys file that were applied")
     stale: int = gauge("1 while the keys file is unusable and the last valid keys stay in use")
 
 
@@ -116,7 +114,6 @@ class Tenants:
             if text != self._applied_text:
                 self._apply(await asyncio.to_thread(parse, self._path, text))
                 self._applied_text = text
-                self.key_counters.reloads += 1
         except KeysFileError as error:
             problem = str(error)
             if problem != self._reported_problem:
@@ -129,7 +126,6 @@ class Tenants:
         self._by_key_digest = {digest: tenants[name] for digest, name in file.keys.items()}
         for name in tenants:
             self._quotas[name].set_limits(file.limits_of(name))
-        self.key_counters.active = len(file.keys)
         log.info("API keys loaded", path=str(self._path), keys=len(file.keys), tenants=len(tenants))
         if file.plaintext_keys:
             remedy = "any change made with `segue keys` replaces them with their digests"

@@ -12,13 +12,14 @@ import grpc
 
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue.contracts.v1.registration_pb2 import ListModelsRequest, ListModelsResponse, Model
-from segue.counters import counter, gauge
+from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_ingress.errors import model_not_found
 from segue_ingress.text.tokenizer import ModelTokenizer
 
 _RPC_TIMEOUT_S = 2.0
+_REFRESH_INTERVAL_S = 3.0
 _MIN_ON_DEMAND_INTERVAL_S = 0.5
 
 log = get_logger(__name__)
@@ -43,18 +44,15 @@ class DirectoryCounters:
     """Exported as `segue_ingress_models_*`."""
 
     served: int = gauge("Models that this ingress serves")
-    refreshes: int = counter("Successful ListModels calls to the catalog")
-    failures: int = counter("Failed ListModels calls to the catalog")
 
 
 class ModelDirectory:
     """A polled copy of the catalog's model list. The last copy stays in use while the catalog is unavailable."""
 
-    def __init__(self, catalog: grpc.aio.Channel, tokenizers: Mapping[str, ModelTokenizer], refresh_s: float) -> None:
+    def __init__(self, catalog: grpc.aio.Channel, tokenizers: Mapping[str, ModelTokenizer]) -> None:
         self.counters = DirectoryCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._tokenizers = tokenizers
-        self._refresh_s = refresh_s
         self._models: dict[str, ServedModel] = {}
         self._without_tokenizer: frozenset[str] = frozenset()
         self._on_demand_lock = asyncio.Lock()
@@ -78,7 +76,7 @@ class ModelDirectory:
     async def run(self) -> None:
         """Refresh the list periodically until cancelled."""
         while True:
-            await asyncio.sleep(self._refresh_s * random.uniform(0.7, 1.3))  # noqa: S311
+            await asyncio.sleep(_REFRESH_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311
             await self._refresh()
 
     def list_models(self) -> list[ServedModel]:
@@ -108,13 +106,11 @@ class ModelDirectory:
         try:
             response: ListModelsResponse = await self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            self.counters.failures += 1
             log.debug("catalog unavailable", code=error.code().name, detail=error.details())
             return False
         finally:
             # Counted from the call's end, or every request queued in `find` would wait out a timeout of its own.
             self._last_refresh_at = asyncio.get_running_loop().time()
-        self.counters.refreshes += 1
         self._update(response)
         return True
 

@@ -26,7 +26,6 @@ log = get_logger(__name__)
 class ResponseStoreCounters:
     """Exported as `segue_ingress_response_store_*`."""
 
-    stored: int = counter("Responses that were stored")
     failures: int = counter("Failed attempts to store, read or delete a response")
 
 
@@ -45,7 +44,6 @@ class ResponseStoreClient:
             result: responses_pb2.PutResponseResponse = await self._stub.PutResponse(request, timeout=_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise self._failure("put", error.details()) from None
-        self.counters.stored += result.stored
         return result.stored
 
     async def get(self, salt: str, response_id: str) -> bytes | None:

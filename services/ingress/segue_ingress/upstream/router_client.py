@@ -19,7 +19,7 @@ from opentelemetry.trace import Span
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
 from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
-from segue.counters import counter, gauge
+from segue.counters import counter
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.tunnel import (
@@ -41,6 +41,7 @@ TokenCallback = Callable[[TokenBatch], Awaitable[bool]]
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
+_MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -75,13 +76,8 @@ class SharedPrompt:
 class RouterClientCounters:
     """Exported as `segue_ingress_upstream_*`."""
 
-    submissions: int = counter("Requests submitted to a router, including resubmissions and slices")
-    slices: int = counter("Slices of long outputs, not counting the first of each request")
     resubmissions: int = counter("Requests resubmitted after the loss of a router")
-    cancels: int = counter("Cancellations sent to a router")
-    duplicate_tokens: int = counter("Tokens dropped because they had already been delivered")
     slow_clients: int = counter("Streams dropped because the client read too slowly")
-    active: int = gauge("Generations in progress")
 
 
 class _RouterLostError(Exception):
@@ -119,17 +115,13 @@ class RouterClient:
     Args:
         tunnels: The connections to the routers.
         router_wait_s: Maximum wait for a connection when no router is connected.
-        max_router_losses: Maximum number of failovers per request.
         slice_tokens: Maximum output tokens of one submission.
     """
 
-    def __init__(
-        self, tunnels: RouterTunnels, *, router_wait_s: float, max_router_losses: int, slice_tokens: int
-    ) -> None:
+    def __init__(self, tunnels: RouterTunnels, *, router_wait_s: float, slice_tokens: int) -> None:
         self.counters = RouterClientCounters()
         self._tunnels = tunnels
         self._router_wait_s = router_wait_s
-        self._max_router_losses = max_router_losses
         self._slice_tokens = slice_tokens
 
     async def generate(
@@ -160,14 +152,12 @@ class RouterClient:
                 batch = replace(batch, prompt_logprobs=shared.logprobs)
             return await on_tokens(batch)
 
-        self.counters.active += 1
         try:
-            while await self._run_slice(progress, spans, on_batch) and progress.next_slice():
-                self.counters.slices += 1
+            while await self._run_slice(progress, spans, on_batch):
+                if not progress.next_slice():
+                    break
         finally:
             shared.computed.set()
-            self.counters.active -= 1
-            self.counters.duplicate_tokens += progress.duplicate_tokens
         return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
     async def _run_slice(self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback) -> bool:
@@ -188,13 +178,12 @@ class RouterClient:
         tunnel: Tunnel | None = None
         lost_router = False
         while not progress.slice_finished:
-            if (losses := progress.routers_used - 1) > self._max_router_losses:
+            if (losses := progress.routers_used - 1) > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
                 tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel)
             except NoRouterError as error:
                 raise errors.unavailable(f"No router is connected: {error}.") from None
-            self.counters.submissions += 1
             if lost_router:
                 self.counters.resubmissions += 1
             try:
@@ -276,7 +265,6 @@ class RouterClient:
         return errors.slow_client()
 
     def _send_cancel(self, route: Route, request_id: str) -> None:
-        self.counters.cancels += 1
         message = AttachMessage(cancel=CancelRequest(request_id=request_id))
         with suppress(RouteClosedError, ChannelFullError):  # Closing the route also cancels the request.
             route.try_send(message.SerializeToString())

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from segue.backoff import Backoff
 from segue.controller.wire.merging import merge_deliveries
-from segue.counters import counter, gauge
+from segue.counters import gauge
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
@@ -27,6 +27,7 @@ from segue.tunnel.grpc_carrier import dial
 SERVICE = "segue.v1.Router"
 
 _CONNECT_TIMEOUT_S = 5.0
+_DNS_REFRESH_S = 5.0
 _REDIAL_BACKOFF = Backoff(initial_s=0.2, max_s=5.0, jitter=1.0)
 _STABLE_AFTER_S = 5.0  # A tunnel that stays up this long resets the backoff.
 
@@ -43,27 +44,16 @@ class RouterTunnelCounters:
 
     up: int = gauge("Connected routers")
     known: int = gauge("Router addresses from the latest DNS lookup")
-    dials: int = counter("Connection attempts to routers")
-    losses: int = counter("Established router tunnels that closed")
-    resolve_failures: int = counter("Failed DNS lookups of a router hostname")
 
 
 class RouterTunnels:
     """The tunnels to all addresses behind `routers`, a list of HOST:PORT strings."""
 
-    def __init__(
-        self,
-        routers: Sequence[str],
-        transport: Transport,
-        registry: Registry,
-        *,
-        dns_refresh_s: float = 5.0,
-    ) -> None:
+    def __init__(self, routers: Sequence[str], transport: Transport, registry: Registry) -> None:
         self.counters = RouterTunnelCounters()
         self._routers = tuple(routers)
         self._transport = transport
         self._registry = registry
-        self._dns_refresh_s = dns_refresh_s
         self._handlers = Handlers(merge=merge_deliveries)
         self._hostnames: dict[str, str] = {}
         """The hostname from which each address was resolved."""
@@ -82,7 +72,7 @@ class RouterTunnels:
                     self._tasks[address] = group.create_task(
                         self._maintain_tunnel(address), name=f"router tunnel {address}"
                     )
-                await asyncio.sleep(self._dns_refresh_s * random.uniform(0.8, 1.2))  # noqa: S311
+                await asyncio.sleep(_DNS_REFRESH_S * random.uniform(0.8, 1.2))  # noqa: S311
 
     @property
     def any_up(self) -> bool:
@@ -121,7 +111,6 @@ class RouterTunnels:
                 async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     records = await asyncio.get_running_loop().getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
             except (OSError, TimeoutError) as error:
-                self.counters.resolve_failures += 1
                 log.warning("router name cannot be resolved", router=router, reason=str(error) or "timed out")
                 resolved = {known: name for known, name in self._hostnames.items() if name == host} | resolved
                 continue
@@ -145,7 +134,6 @@ class RouterTunnels:
 
     async def _run_tunnel(self, address: str) -> None:
         """Dial one tunnel and run it until it closes."""
-        self.counters.dials += 1
         channel = open_channel(address, self._transport, Role.ROUTER)
         tunnel = Tunnel(dial(channel, address, SERVICE), self._registry, Side.DIALING, self._handlers)
         running = asyncio.create_task(tunnel.run(), name=f"tunnel to router {address}")
@@ -170,7 +158,6 @@ class RouterTunnels:
             self._up.append(tunnel)
         else:
             self._up.remove(tunnel)
-            self.counters.losses += 1
         self.counters.up = len(self._up)
         # Wake the current waiters. Later ones wait on a new event.
         self._changed.set()

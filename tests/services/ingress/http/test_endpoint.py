@@ -8,10 +8,12 @@ import re
 import socket
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from segue.tunnel import CloseReason
+from segue_ingress.http import responses
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level
@@ -41,14 +43,16 @@ async def test_disconnect_cancels_the_request(folder: Path, delivered: int, stre
         assert call.closed is not None
         assert call.closed.reason is CloseReason.CANCELLED
         await harness.wait_idle()
-        assert harness.ingress.api.metrics.counters.disconnects == 1
+        assert harness.metric("requests_total", endpoint="/v1/chat/completions", code="499") == 1
         assert harness.ingress.api.token_cache.size_bytes == 0
 
 
 async def test_disconnect_while_waiting_for_a_router(folder: Path) -> None:
     async with running(folder, router_wait_s=60) as harness:
-        task = asyncio.create_task(harness.chat())
-        await eventually(lambda: harness.ingress.api.router_client.counters.active == 1, "waiting")
+        tunnels = harness.ingress.tunnels
+        with patch.object(tunnels, "pick", wraps=tunnels.pick) as pick:
+            task = asyncio.create_task(harness.chat())
+            await eventually(lambda: pick.called, "waiting")
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await harness.wait_idle()
@@ -78,8 +82,9 @@ async def flood(call: RouterCall) -> None:
 
 
 @pytest.mark.slow
-async def test_slow_reader_gets_an_error_event(folder: Path) -> None:
-    async with running(folder, flood, client_stall_timeout_s=60) as harness:
+async def test_slow_reader_gets_an_error_event(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(responses, "_STALL_TIMEOUT_S", 60)
+    async with running(folder, flood) as harness:
         client = raw_request(harness, max_tokens=4_000)
         call = await harness.router.next()
         harness.router.script = generates(TOKENS)
@@ -102,7 +107,7 @@ async def test_slow_reader_gets_an_error_event(folder: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_stalled_reader_times_out(folder: Path) -> None:
+async def test_stalled_reader_times_out(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def send_large_batches(call: RouterCall) -> None:
         index = 0
         while not call.route.closed:
@@ -110,7 +115,8 @@ async def test_stalled_reader_times_out(folder: Path) -> None:
             index += len(TOKENS) * 200
             await asyncio.sleep(0.01)
 
-    async with running(folder, send_large_batches, client_stall_timeout_s=0.3) as harness:
+    monkeypatch.setattr(responses, "_STALL_TIMEOUT_S", 0.3)
+    async with running(folder, send_large_batches) as harness:
         client = raw_request(harness, max_tokens=4_000)
         call = await harness.router.next()
         async with asyncio.timeout(60):

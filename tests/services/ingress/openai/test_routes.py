@@ -188,7 +188,7 @@ async def test_stop_string_does_not_wait_for_the_router(folder: Path) -> None:
         assert response["choices"][0]["message"]["content"] == "one "
         assert response["segue"]["worker"] == "w2"
         await harness.router.calls[0].ended.wait()
-        assert harness.ingress.api.router_client.counters.cancels == 1
+        assert harness.router.calls[0].cancelled.is_set()
         await harness.wait_idle()
 
 
@@ -223,7 +223,7 @@ async def test_the_next_turn_sends_the_generated_ids(folder: Path) -> None:
         assert second["segue"]["spliced_tokens"] == tokenized["spliced_tokens"] == len(spliced)
         assert second["segue"]["prompt_token_ids"][: len(spliced)] == spliced
         assert list(harness.router.calls[1].submit.request.tokens) == tokenized["tokens"]
-        assert harness.ingress.api.metrics.counters.token_cache_hits == 1  # tokenizing is not counted
+        assert harness.metric("token_cache_lookups_total", result="hit") == 1  # tokenizing is not counted
         streamed = parse_events((await harness.http.post("/v1/chat/completions", json=body | {"stream": True})).text)
         assert streamed[-1] == "[DONE]"
 
@@ -261,12 +261,11 @@ async def test_model_list_follows_the_catalog(folder: Path) -> None:
         assert (await harness.chat()).status_code == 200
 
 
-async def test_serving_continues_without_the_catalog(folder: Path) -> None:
-
+async def test_serving_continues_without_the_catalog(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "segue_ingress.upstream.model_directory")
     async with running(folder, generates(HELLO)) as harness:
         await harness.catalog.stop()
-        failures = harness.ingress.api.directory.counters.failures
-        await eventually(lambda: harness.ingress.api.directory.counters.failures > failures + 1, "catalog missed")
+        await eventually(lambda: caplog.text.count("catalog unavailable") > 1, "catalog missed")
         assert (await harness.chat()).status_code == 200
 
 

@@ -10,12 +10,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 
 from segue.service.lifecycle import Service
 from segue_ingress.server import Ingress, assemble
 from segue_ingress.settings import IngressSettings
+from segue_ingress.upstream import model_directory
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
 
 SECRET = "5e" * 32
@@ -48,6 +50,9 @@ class Harness:
     def router(self) -> FakeRouter:
         return self.routers[0]
 
+    def metric(self, name: str, **labels: str) -> float:
+        return self.service.metrics.registry.get_sample_value(f"segue_ingress_{name}", labels) or 0.0
+
     async def chat(self, text: str = "hi", **fields: Any) -> httpx.Response:
         body = {"model": "m", "messages": [{"role": "user", "content": text}], **fields}
         return await self.http.post("/v1/chat/completions", json=body)
@@ -60,8 +65,9 @@ class Harness:
     async def wait_idle(self) -> None:
         """Wait until the ingress and the routers have released the resources of all requests."""
         api, registry = self.ingress.api, self.ingress.registry
-        await eventually(lambda: api.metrics.counters.running == api.memory.reserved_bytes == 0, "requests running")
-        assert api.router_client.counters.active == 0
+        await eventually(
+            lambda: api.metrics.counters.requests_in_flight == api.memory.reserved_bytes == 0, "requests running"
+        )
         await registry.wait_idle(TIMEOUT_S)
         assert registry.snapshot().routes == registry.snapshot().permits == 0
         for router in self.routers:
@@ -90,6 +96,7 @@ async def running(folder: Path, *scripts: Script, **overrides: Any) -> AsyncIter
     """Start an ingress that serves `folder` as model `m`, with one fake router per script."""
 
     async with AsyncExitStack() as stack:
+        stack.enter_context(patch.object(model_directory, "_REFRESH_INTERVAL_S", 0.1))
         catalog = await stack.enter_async_context(fake_catalog())
         routers = [await stack.enter_async_context(fake_router(script)) for script in scripts]
         settings = IngressSettings(
@@ -99,8 +106,6 @@ async def running(folder: Path, *scripts: Script, **overrides: Any) -> AsyncIter
                 "catalog": catalog.address,
                 "models": (f"m={folder}",),
                 "tenant_secret": SECRET,
-                "models_refresh_s": 0.1,
-                "dns_refresh_s": 0.2,
                 "router_wait_s": TIMEOUT_S,
                 **overrides,
             }

@@ -15,7 +15,7 @@ import pytest
 from segue.contracts.v1.common_pb2 import FINISH_REASON_LENGTH
 from segue_ingress.tenants import Tenants
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
-from tests.services.ingress.support.harness import Harness, eventually, running
+from tests.services.ingress.support.harness import Harness, running
 
 KEYS = """
 keys = { a1 = "alice", a2 = "alice", b = "bob" }
@@ -80,7 +80,7 @@ async def test_all_apis_and_keys_of_a_tenant_share_its_limits(harness: Harness, 
         assert (response.status_code, response.headers["retry-after"]) == (429, "15")
         assert response.json()["error"]["type"] == "rate_limit_error"
     assert await charged(harness) == (4, sum(len(call.prompt) + len(OUTPUT) for call in harness.router.calls))
-    assert harness.service.metrics.registry.get_sample_value("segue_ingress_rate_limited_by_requests_total") == 4
+    assert harness.metric("rate_limited_total", limit="requests") == 4
     assert [response.status_code for response in await call_each_api("b")] == [200] * 4
 
 
@@ -132,7 +132,7 @@ async def test_a_revoked_key_is_refused_while_its_stream_finishes(harness: Harne
     harness.router.script = stalls_after(OUTPUT)
     stream = await harness.start_stream()
     (tmp_path / "keys.toml").write_text("[keys]")
-    await eventually(lambda: harness.ingress.api.tenants.key_counters.reloads == 1, "the keys are reloaded")
+    await harness.ingress.api.tenants.reload()
     assert (await harness.chat()).status_code == 401
     harness.router.calls[0].complete(FINISH_REASON_LENGTH, len(OUTPUT))
     assert (await stream.aread()).endswith(b"[DONE]\n\n")

@@ -56,7 +56,7 @@ def test_idling_earns_at_most_one_minute_and_refusals_are_free() -> None:
     client.now += 3_600
     assert [client.send() for _ in range(10)] == [True] * 3 + [False] * 7
     assert client.headers["retry-after"] == "20"
-    assert client.counters == RateLimitCounters(by_requests=7)
+    assert client.counters.rate_limited == {"requests": 7, "tokens": 0, "concurrency": 0}
 
 
 def test_a_long_answer_becomes_debt_that_a_reload_keeps() -> None:
@@ -87,7 +87,8 @@ def test_a_new_concurrency_limit_counts_the_running_requests() -> None:
     with client.quota.admit(1, {}):
         client.quota.set_limits(Limits(concurrent_requests=1))
         assert not client.send()
-    assert client.send() and client.counters == RateLimitCounters(by_concurrency=1)
+    assert client.send()
+    assert client.counters.rate_limited == {"requests": 0, "tokens": 0, "concurrency": 1}
 
 
 @given(

@@ -74,7 +74,11 @@ def test_digest_authenticates_its_key_but_is_not_a_key(path: Path) -> None:
     assert_refused(tenants, f"Bearer {digest}", f"Bearer sha256:{digest}", "Bearer ")
 
 
-async def test_a_kubernetes_secret_update_rotates_the_key_and_keeps_the_salt(tmp_path: Path) -> None:
+async def test_a_kubernetes_secret_update_rotates_the_key_and_keeps_the_salt(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+
     def publish(key: str) -> None:
         """Swap a folder symlink as the kubelet does. Both versions have the same size and modification time."""
         (tmp_path / key).mkdir()
@@ -91,7 +95,7 @@ async def test_a_kubernetes_secret_update_rotates_the_key_and_keeps_the_salt(tmp
     await tenants.reload()
     assert tenants.authenticate("Bearer new").salt == salt("alice", SECRET)
     assert_refused(tenants, "Bearer old")
-    assert tenants.key_counters.reloads == 1
+    assert caplog.text.count("API keys loaded") == 2  # At startup, and once for the change.
 
 
 @pytest.mark.parametrize(
@@ -107,13 +111,14 @@ async def test_an_unusable_file_keeps_the_last_valid_keys(
     await tenants.reload()
     assert tenants.authenticate("Bearer b").id == "bob"
     assert_refused(tenants, None, "Bearer c")
-    assert (tenants.key_counters.stale, tenants.key_counters.active) == (1, 3)
+    assert tenants.key_counters.stale == 1
     assert caplog.text.count("stay in use") == 1
 
     rewrite(path, b'c = "carol"')
     await tenants.reload()
     assert tenants.authenticate("Bearer c").id == "carol"
-    assert (tenants.key_counters.stale, tenants.key_counters.active) == (0, 1)
+    assert_refused(tenants, "Bearer b")
+    assert tenants.key_counters.stale == 0
 
 
 async def test_revoking_the_last_key_closes_the_api_and_keeps_the_usage(path: Path) -> None:

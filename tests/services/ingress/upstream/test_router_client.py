@@ -93,13 +93,12 @@ async def test_failovers_are_limited(folder: Path, stream: bool) -> None:
         call.tokens([TOKENS[index]], index)
         call.route.close(CloseReason.RETIRED)
 
-    async with running(folder, script, max_router_losses=3) as harness:
+    async with running(folder, script) as harness:
         response = await harness.chat(stream=stream)
-        assert len(harness.router.calls) == 4
-        assert [call.submit.delivered for call in harness.router.calls] == [0, 1, 2, 3]
+        assert [call.submit.delivered for call in harness.router.calls] == [0, 1, 2, 3, 4, 5]
         if stream:
             events = parse_events(response.text)
-            assert streamed_text(events) == TEXT[:4]
+            assert streamed_text(events) == TEXT[:6]
             assert "[DONE]" not in events
             assert events[-1]["error"]["code"] == "service_unavailable"
         else:
@@ -137,7 +136,7 @@ async def test_full_router_gives_429(folder: Path) -> None:
         await harness.wait_idle()
 
 
-async def test_resuming_stream_retries_a_full_router(folder: Path) -> None:
+async def test_resuming_stream_retries_a_full_router(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[RouterCall] = []
 
     async def script(call: RouterCall) -> None:
@@ -150,7 +149,8 @@ async def test_resuming_stream_retries_a_full_router(folder: Path) -> None:
         else:
             await generates(TOKENS)(call)
 
-    async with running(folder, script, max_router_losses=1) as harness:
+    monkeypatch.setattr("segue_ingress.upstream.router_client._MAX_ROUTER_LOSSES", 1)
+    async with running(folder, script) as harness:
         response = await harness.chat()
         assert response.status_code == 200, response.text
         assert response.json()["choices"][0]["message"]["content"] == TEXT
@@ -173,7 +173,6 @@ async def test_duplicates_are_dropped_and_a_gap_causes_resubmission(folder: Path
         response = (await harness.chat(max_tokens=len(TOKENS))).json()
         assert response["choices"][0]["message"]["content"] == TEXT
         assert [call.submit.delivered for call in harness.router.calls] == [0, 6]
-        assert harness.ingress.api.router_client.counters.duplicate_tokens == 5
         await harness.wait_idle()
 
 

@@ -23,11 +23,13 @@ class FakeDns:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.addresses: list[tuple[str, int]] = []
         self.broken = False
+        self.failures = 0
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._look_up)
 
     async def _look_up(self, host: str, port: int, **_: Any) -> list[Any]:
         assert (host, port) == ("routers.test", 7_000)
         if self.broken:
+            self.failures += 1
             raise socket.gaierror("no answer")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in self.addresses]
 
@@ -38,10 +40,11 @@ def address_of(target: str) -> tuple[str, int]:
 
 
 async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_ingress.upstream.router_tunnels._DNS_REFRESH_S", 0.05)
     async with fake_router(generates([])) as router_a, fake_router(generates([])) as router_b, Registry() as registry:
         dns = FakeDns(monkeypatch)
         dns.addresses = [address_of(router_a.address), address_of(router_b.address)]
-        tunnels = RouterTunnels(["routers.test:7000"], Transport(), registry, dns_refresh_s=0.05)
+        tunnels = RouterTunnels(["routers.test:7000"], Transport(), registry)
         running = asyncio.create_task(tunnels.run())
         try:
             await eventually(lambda: tunnels.counters.up == 2, "both up")
@@ -54,7 +57,7 @@ async def test_tunnels_follow_dns_and_share_the_load(monkeypatch: pytest.MonkeyP
             dns.addresses = [address_of(router_b.address)]
             await eventually(lambda: tunnels.counters.known == 1, "name looked up again")
             dns.broken = True
-            await eventually(lambda: tunnels.counters.resolve_failures > 1, "name broken")
+            await eventually(lambda: dns.failures > 1, "name broken")
             assert tunnels.counters.up == 2
 
             # Only the address that is still in DNS is redialed.
@@ -90,7 +93,7 @@ async def test_redials_back_off_with_full_jitter(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Backoff, "delay_s", record_delay)
     monkeypatch.setattr("segue_ingress.upstream.router_tunnels._STABLE_AFTER_S", 600)
     async with Registry() as registry:
-        tunnels = RouterTunnels(["127.0.0.1:1"], Transport(), registry, dns_refresh_s=60)
+        tunnels = RouterTunnels(["127.0.0.1:1"], Transport(), registry)
         running = asyncio.create_task(tunnels.run())
         await eventually(lambda: len(waits) >= 9, "dialled again and again")
         running.cancel()

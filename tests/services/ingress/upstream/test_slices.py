@@ -24,9 +24,9 @@ async def test_slices_look_like_one_attempt(folder: Path) -> None:
         assert [(sent.max_new_tokens, sent.preferred_worker) for sent in requests] == [(8, ""), (8, "w2"), (4, "w2")]
         assert answer["usage"]["completion_tokens"] == 20
         assert answer["segue"]["routers"] == len(answer["segue"]["attempt_details"]) == 1
-        counters = harness.ingress.api.router_client.counters
-        assert (counters.slices, counters.resubmissions, counters.cancels) == (2, 0, 0)
+        assert harness.metric("upstream_resubmissions_total") == 0
         await harness.wait_idle()
+        assert not any(call.cancelled.is_set() for call in harness.router.calls)
 
 
 async def test_a_stop_string_at_the_end_of_a_slice_starts_no_other(folder: Path) -> None:
