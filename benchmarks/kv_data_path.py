@@ -154,11 +154,10 @@ class Rig:
     async def restore(self, name: str, tier: Tier, stored: Turn) -> None:
         worker = self.workers[tier]
         chain, counts = await worker.lookup(stored), worker.storage.counts.restore
-        counter = f"bytes_{tier.name.lower()}"
-        bytes_before = getattr(counts, counter)
+        bytes_before = counts.bytes[tier.name.lower()]
         with self.samples.timed(name):
             await worker.submit(self.prompt, 1, chain, tenant_salt=stored.request.tenant_salt)
-        restored = getattr(counts, counter) - bytes_before
+        restored = counts.bytes[tier.name.lower()] - bytes_before
         assert restored // CHUNK_BYTES == len(self.chunks), f"{name} read {restored} bytes from its tier"
         await worker.evict_all()
 

@@ -21,10 +21,10 @@ _ZERO_AT_REST = {
     "ingress": ("requests_in_flight", "request_memory_bytes"),
     "router": ("active", "queue_length", "uncovered", "pool_held", "pool_routes", "pool_bound"),
     "worker": (
-        *("active", "decoding", "waiting", "pages_reserved", "pages_loading", "pages_evicting"),
-        *("restore_active", "restore_fetching", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
+        *(f'pages{{state="{state}"}}' for state in ("reserved", "loading", "in_use", "evicting")),
+        *("num_requests_running", "num_requests_waiting", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
         *("checkpoint_pending", "checkpoint_uploading", "checkpoint_staged_bytes", "replicas_waiting"),
-        *("ram_leases", "ssd_leases", "peer_server_streams", "peer_server_piece_bytes"),
+        *("tier_leases", "peer_server_streams"),
     ),
 }
 
@@ -66,8 +66,8 @@ async def leaks(cluster: ChaosCluster) -> list[str]:
             for replica in cluster.healthy(component):
                 metrics = await cluster.metrics(replica, _TIMEOUT_S)
                 found += [f"{replica.name} has {name} = {metrics[name]:g} at rest" for name in gauges if metrics[name]]
-                if component == "worker" and (pinned := metrics["pages_resident"] - metrics["pages_evictable"]):
-                    found.append(f"{replica.name} has {pinned:g} pinned pages at rest")
+                if component == "worker" and (held := (await describe(replica.address.target)).assignments):
+                    found.append(f"{replica.name} has {len(held)} assignments at rest")
                 totals = {name: total + metrics.get(name, 0) for name, total in totals.items()}
         if totals["tunnels"] != totals["pool_writers"]:
             found.append("the workers count {tunnels:g} tunnels, and the routers {pool_writers:g}".format_map(totals))

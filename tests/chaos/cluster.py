@@ -121,14 +121,20 @@ class ChaosCluster(Cluster):
                     return
 
     async def metrics(self, replica: Replica, timeout_s: float = _PROBE_TIMEOUT_S) -> dict[str, float]:
-        """Return a service's metrics, summed over their labels and without the `segue_SERVICE_` prefix."""
+        """Return a service's metrics, summed over their labels and without the `segue_SERVICE_` prefix.
+
+        The sum for one value of a label has a key such as `pages{state="free"}`.
+        """
         response = await self.http.get(replica.address.metrics_url, timeout=timeout_s)
         prefix, totals = f"segue_{replica.component}_", Counter()
         # prometheus_client's parser is slow enough to stall the proxies, which share this event loop.
         for line in response.raise_for_status().text.splitlines():
             if line.startswith(prefix):
                 series, _, value = line.removeprefix(prefix).rpartition(" ")
-                totals[series.partition("{")[0]] += float(value)
+                name, _, labels = series.removesuffix("}").partition("{")
+                totals[name] += float(value)
+                for label in filter(None, labels.split(",")):
+                    totals[f"{name}{{{label}}}"] += float(value)
         return dict(totals)
 
     async def _is_connected(self, replica: Replica) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import httpx
 
+from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.children import State
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
@@ -18,13 +19,13 @@ from tests.chaos.load import Load, Outcome, Stream
 from tests.chaos.schedule import Fault
 
 _AIM_TIMEOUT_S = 8.0
-_BUSY_GAUGES = {"worker": "decoding", "router": "pool_routes"}
+_BUSY_GAUGES = {"router": "pool_routes"}
 # Clients should not notice a storage fault, so the evidence for one comes from these counters of the workers.
 _SYMPTOMS = {
-    "catalog": ("checkpoint_catalog_failed_total",),
-    "etcd": ("checkpoint_catalog_failed_total",),
-    "minio": ("store_retried_total",),
-    "disk": ("local_cache_ssd_write_failures_total", "ssd_evicted_files_total"),
+    "catalog": ('checkpoint_errors_total{target="catalog"}',),
+    "etcd": ('checkpoint_errors_total{target="catalog"}',),
+    "minio": ('tier_errors_total{tier="object"}',),
+    "disk": ('tier_errors_total{tier="ssd"}', 'tier_evicted_objects_total{tier="ssd"}'),
 }
 
 
@@ -121,6 +122,8 @@ class Injector:
         streams = [stream for stream in self._load.running if 4 < len(stream.output) < stream.max_tokens - 16]
         if fault.kind.component == "ingress":
             return any(stream.ingress == fault.target for stream in streams)
+        if streams and fault.kind.component == "worker":
+            return (await describe(self._cluster.replicas[fault.target].address.target)).observation.load.decoding > 0
         if streams and (gauge := _BUSY_GAUGES.get(fault.kind.component)):
             return (await self._cluster.metrics(self._cluster.replicas[fault.target]))[gauge] > 0
         return bool(streams)

@@ -146,8 +146,8 @@ tests:
               runbook: docs/runbook.md#seguecatalogwatchstale
   - interval: 1m
     input_series:
-      - {series: 'segue_worker_preemptions_total{instance="bad"}', values: 0x4 1x10}
-      - {series: 'segue_worker_preemptions_total{instance="good"}', values: 1x15}
+      - {series: 'segue_worker_num_preemptions_total{instance="bad"}', values: 0x4 1x10}
+      - {series: 'segue_worker_num_preemptions_total{instance="good"}', values: 1x15}
     alert_rule_test:
       - {alertname: SegueRequestsPreempted, eval_time: 4m}
       - alertname: SegueRequestsPreempted
@@ -174,7 +174,7 @@ tests:
     input_series:
       - {series: 'segue_worker_restore_corrupt_total{instance="bad"}', values: 0x4 1x10}
       - {series: 'segue_worker_restore_corrupt_total{instance="good"}', values: 0x15}
-      - {series: 'segue_worker_ssd_quarantined_total{instance="disk"}', values: 0x4 1x10}
+      - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="corrupt", instance="disk"}', values: 0x4 1x10}
     alert_rule_test:
       - {alertname: SegueChunksCorrupt, eval_time: 4m}
       - alertname: SegueChunksCorrupt
@@ -188,9 +188,11 @@ tests:
             exp_annotations: *SegueChunksCorrupt
   - interval: 1m
     input_series:
-      - {series: 'segue_worker_ssd_io_errors_total{instance="bad"}', values: 0+1x20}
-      - {series: 'segue_worker_ssd_io_errors_total{instance="good"}', values: 0 1x20}
-      - {series: 'segue_worker_ssd_disk_full_total{instance="full"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="failed", instance="bad"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="failed", instance="good"}', values: 0 1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="disk_full", instance="full"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="full", instance="good"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="peer", reason="failed", instance="good"}', values: 0+1x20}
     alert_rule_test:
       - {alertname: SegueDiskFailing, eval_time: 14m}
       - alertname: SegueDiskFailing
@@ -204,14 +206,14 @@ tests:
             exp_annotations: *SegueDiskFailing
   - interval: 1m
     input_series:
-      - {series: 'segue_worker_store_failed_total{namespace="bad"}', values: 0x20}
-      - {series: 'segue_worker_store_slow_total{namespace="bad"}', values: 0+1x20}
-      - {series: 'segue_worker_store_gets_total{namespace="bad"}', values: 0x20}
-      - {series: 'segue_worker_store_puts_total{namespace="bad"}', values: 0x20}
-      - {series: 'segue_worker_store_failed_total{namespace="good"}', values: 0+1x20}
-      - {series: 'segue_worker_store_slow_total{namespace="good"}', values: 0+1x20}
-      - {series: 'segue_worker_store_gets_total{namespace="good"}', values: 0+30x20}
-      - {series: 'segue_worker_store_puts_total{namespace="good"}', values: 0+30x20}
+      - {series: 'segue_worker_tier_errors_total{tier="object", reason="failed", namespace="bad"}', values: 0x20}
+      - {series: 'segue_worker_tier_errors_total{tier="object", reason="timeout", namespace="bad"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_transfers_total{tier="object", direction="read", namespace="bad"}', values: 0x20}
+      - {series: 'segue_worker_tier_transfers_total{tier="object", direction="write", namespace="bad"}', values: 0x20}
+      - {series: 'segue_worker_tier_errors_total{tier="object", reason="failed", namespace="good"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_errors_total{tier="object", reason="timeout", namespace="good"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_transfers_total{tier="object", direction="read", namespace="good"}', values: 0+30x20}
+      - {series: 'segue_worker_tier_transfers_total{tier="object", direction="write", namespace="good"}', values: 0+30x20}
     alert_rule_test:
       - {alertname: SegueObjectStoreFailing, eval_time: 9m}
       - alertname: SegueObjectStoreFailing
@@ -223,10 +225,10 @@ tests:
               runbook: docs/runbook.md#segueobjectstorefailing
   - interval: 1m
     input_series:
-      - {series: 'segue_worker_checkpoint_offered_total{namespace="bad"}', values: 0+100x40}
-      - {series: 'segue_worker_checkpoint_offered_total{namespace="good"}', values: 0+100x40}
-      - {series: 'segue_worker_checkpoint_dropped_total{namespace="bad"}', values: 0+30x40}
-      - {series: 'segue_worker_checkpoint_dropped_total{namespace="good"}', values: 0+20x40}
+      - {series: 'segue_worker_checkpoint_enqueued_total{namespace="bad"}', values: 0+100x40}
+      - {series: 'segue_worker_checkpoint_enqueued_total{namespace="good"}', values: 0+100x40}
+      - {series: 'segue_worker_checkpoint_dropped_total{reason="timed_out", namespace="bad"}', values: 0+30x40}
+      - {series: 'segue_worker_checkpoint_dropped_total{reason="timed_out", namespace="good"}', values: 0+20x40}
     alert_rule_test:
       - {alertname: SegueCheckpointsDropped, eval_time: 29m}
       - alertname: SegueCheckpointsDropped

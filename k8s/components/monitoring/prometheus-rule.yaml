@@ -83,7 +83,7 @@ spec:
             summary: A catalog gets no updates from etcd.
             runbook: docs/runbook.md#seguecatalogwatchstale
         - alert: SegueRequestsPreempted
-          expr: increase(segue_worker_preemptions_total[15m]) > 0
+          expr: increase(segue_worker_num_preemptions_total[15m]) > 0
           labels: {severity: warning}
           annotations:
             summary: vLLM preempted a request, which admission should prevent.
@@ -99,13 +99,13 @@ spec:
         - alert: SegueChunksCorrupt
           expr: |
             increase(segue_worker_restore_corrupt_total[1h]) > 0
-              or increase(segue_worker_ssd_quarantined_total[1h]) > 0
+              or sum without (tier, reason) (increase(segue_worker_tier_errors_total{tier="ssd", reason="corrupt"}[1h])) > 0
           labels: {severity: warning}
           annotations:
             summary: A worker read KV cache that failed verification.
             runbook: docs/runbook.md#seguechunkscorrupt
         - alert: SegueDiskFailing
-          expr: rate(segue_worker_ssd_io_errors_total[5m]) > 0 or rate(segue_worker_ssd_disk_full_total[5m]) > 0
+          expr: sum without (tier, reason) (rate(segue_worker_tier_errors_total{tier="ssd", reason=~"failed|disk_full"}[5m])) > 0
           for: 15m
           labels: {severity: warning}
           annotations:
@@ -113,8 +113,8 @@ spec:
             runbook: docs/runbook.md#seguediskfailing
         - alert: SegueObjectStoreFailing
           expr: |
-            sum by (namespace) (rate(segue_worker_store_failed_total[5m]) + rate(segue_worker_store_slow_total[5m]))
-              > 0.05 * sum by (namespace) (rate(segue_worker_store_gets_total[5m]) + rate(segue_worker_store_puts_total[5m]))
+            sum by (namespace) (rate(segue_worker_tier_errors_total{tier="object", reason=~"failed|timeout"}[5m]))
+              > 0.05 * sum by (namespace) (rate(segue_worker_tier_transfers_total{tier="object"}[5m]))
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -123,7 +123,7 @@ spec:
         - alert: SegueCheckpointsDropped
           expr: |
             sum by (namespace) (rate(segue_worker_checkpoint_dropped_total[10m]))
-              / sum by (namespace) (rate(segue_worker_checkpoint_offered_total[10m])) > 0.25
+              / sum by (namespace) (rate(segue_worker_checkpoint_enqueued_total[10m])) > 0.25
           for: 30m
           labels: {severity: warning}
           annotations:

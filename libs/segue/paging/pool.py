@@ -55,9 +55,6 @@ class PagePool:
     """Manages the KV cache pages of one device.
 
     Unless documented otherwise, methods raise `UnknownReservationError` for an assignment without a reservation.
-
-    Attributes:
-        late_events: The number of page loads and steps that were ignored because their pages had been released.
     """
 
     def __init__(
@@ -65,7 +62,6 @@ class PagePool:
     ) -> None:
         self.groups = tuple(groups)
         self.sizes = sizes
-        self.late_events = 0
         self._lock = threading.RLock()
         self._accounting = PageAccounting(groups, sizes)
         self._prefix_cache = self._accounting.prefix_cache
@@ -144,7 +140,6 @@ class PagePool:
         """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
         with self._lock:
             late_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
-            self.late_events += late_pages
             return not late_pages
 
     def finish_restore(self, assignment: AssignmentId, end: int) -> int:
@@ -213,11 +208,10 @@ class PagePool:
             return changed
 
     def computed(self, assignment: AssignmentId, end: int) -> None:
-        """Mark the positions below `end` as computed. A call after `release` is counted and ignored."""
+        """Mark the positions below `end` as computed. A call after `release` is ignored."""
         with self._lock:
             reservation = self._accounting.reservations.get(assignment)
             if reservation is None:
-                self.late_events += 1
                 return
             sequence = reservation.sequence
             self._accounting.finish_copies(reservation)

@@ -2,100 +2,76 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from prometheus_client.core import CounterMetricFamily, Metric
-from prometheus_client.registry import Collector
-
-from segue.counters import gauge
+from segue.controller.protocol import Pages
+from segue.controller.worker.machine import Phase
+from segue.counters import counter, counter_by, gauge, gauge_by
+from segue.paging.eviction import EvictionReason
 from segue.service.metrics import Metrics
 from segue_worker.worker import Worker
 
 
 @dataclass
 class PageGauges:
-    """KV cache pages of one layer group, by state."""
+    """KV cache pages of one layer group. The states add up to its capacity."""
 
-    capacity: int = gauge("Total KV cache pages on the device")
-    free: int = gauge("Unused pages")
-    reserved: int = gauge("Pages reserved for a request and not yet filled")
-    loading: int = gauge("Pages being filled by a restore")
-    resident: int = gauge("Pages that hold computed KV cache")
-    evicting: int = gauge("Evicted pages that a copy is still reading")
-    evictable: int = gauge("Resident pages that no request is using")
+    pages: dict[str, int] = gauge_by("state", (), "KV cache pages on the device")
 
 
 @dataclass
-class LoadGauges:
-    """The worker's current requests and connections."""
+class WorkerCounts:
+    """The worker's requests, engine and connections."""
 
-    active: int = gauge("Accepted requests that have not ended")
-    decoding: int = gauge("Requests in the decode phase")
-    waiting: int = gauge("Requests waiting for a lane")
-    coalesced: int = gauge("Waiting requests whose prefix another request is computing")
+    num_requests_running: int = gauge("Requests in prefill or decode")
+    num_requests_waiting: int = gauge("Accepted requests that are waiting for a restore or a lane")
+    num_requests_coalesced: int = gauge("Waiting requests whose prefix another request is computing")
     queue_seconds: float = gauge("Predicted wait before a new request's prefill starts")
+    results: dict[str, int] = counter_by("status", (), "Requests ended")
+    prefilled_tokens: int = counter("Prompt tokens that were computed, because no cache supplied them")
+    kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
+    evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted")
+    num_preemptions: int = counter("Requests that the engine preempted; this should stay 0")
     tunnels: int = gauge("Open tunnels from routers")
     registered: int = gauge("1 while the worker holds an unexpired catalog lease")
 
 
 def export_metrics(metrics: Metrics, worker: Worker) -> None:
     """Add the worker's metrics to the service's registry."""
-    collector = _WorkerCollector(worker)
-    metrics.export_each("pages", PageGauges, collector.page_gauges, labels=("group",))
-    metrics.export_each("", LoadGauges, collector.load_gauges)
-    metrics.registry.register(collector)
+
+    def page_gauges() -> Iterator[tuple[Sequence[str], PageGauges]]:
+        for group, pages in worker.engine.stats().pages.items():
+            yield (group,), PageGauges(_pages_by_state(pages))
+
+    metrics.export_each("", PageGauges, page_gauges, labels=("group",))
+    metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker))])
 
 
-class _WorkerCollector(Collector):
-    def __init__(self, worker: Worker) -> None:
-        self._worker = worker
-
-    def page_gauges(self) -> Iterator[tuple[Sequence[str], PageGauges]]:
-        for group, pages in self._worker.engine.stats().pages.items():
-            gauges = PageGauges(
-                pages.total, pages.free, pages.reserved, pages.loading, pages.resident, pages.evicting, pages.evictable
-            )
-            yield (group,), gauges
-
-    def load_gauges(self) -> Iterator[tuple[Sequence[str], LoadGauges]]:
-        load = self._worker.observer.load()
-        gauges = LoadGauges(
-            active=load.active,
-            decoding=load.decoding,
-            waiting=load.waiting,
-            coalesced=self._worker.engine.stats().coalesced_jobs,
-            queue_seconds=load.queue_ms / 1e3,
-            tunnels=self._worker.attach.registry.snapshot().tunnels,
-            registered=int(self._worker.registration.registered),
-        )
-        yield (), gauges
-
-    def collect(self) -> Iterator[Metric]:
-        machine, interpreter, stats = self._worker.machine, self._worker.interpreter, self._worker.engine.stats()
-        declines = {reason.name.lower(): count for reason, count in machine.declines.items()}
-        fenced = {f"{event}:{fence.value}": count for (event, fence), count in machine.fence.counts.items()}
-        yield CounterMetricFamily("segue_worker_accepted", "Offers accepted", interpreter.accepted)
-        yield _labelled_counter("declines", "Offers declined", "reason", declines)
-        yield _labelled_counter("results", "Requests ended", "status", interpreter.results)
-        yield _labelled_counter("evicted_pages", "KV cache pages evicted", "reason", stats.evicted_pages)
-        yield _labelled_counter("fenced", "Stale or duplicate events that were ignored", "event", fenced)
-        yield CounterMetricFamily(
-            "segue_worker_late_events",
-            "Loads and steps that finished after their pages were released",
-            stats.late_events,
-        )
-        yield CounterMetricFamily(
-            "segue_worker_preemptions", "Requests that the engine preempted; this should stay 0", stats.preemptions
-        )
-        if stats.prefilled_tokens is not None:
-            yield CounterMetricFamily(
-                "segue_worker_prefilled_tokens", "Prompt tokens that vLLM's scheduler has run", stats.prefilled_tokens
-            )
+def _pages_by_state(pages: Pages) -> dict[str, int]:
+    return {
+        "free": pages.free,
+        "reserved": pages.reserved,
+        "loading": pages.loading,
+        "in_use": pages.resident - pages.evictable,
+        "evictable": pages.evictable,
+        "evicting": pages.evicting,
+    }
 
 
-def _labelled_counter(name: str, help_text: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
-    family = CounterMetricFamily(f"segue_worker_{name}", help_text, labels=[label])
-    for value, count in sorted(counts.items()):
-        family.add_metric([value], count)
-    return family
+def _read_counts(worker: Worker) -> WorkerCounts:
+    load, stats = worker.observer.load(), worker.engine.stats()
+    phases = [worker.machine.phase(assignment) for assignment in worker.machine.assignments()]
+    return WorkerCounts(
+        num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
+        num_requests_waiting=load.waiting,
+        num_requests_coalesced=stats.coalesced_jobs,
+        queue_seconds=load.queue_ms / 1e3,
+        results=worker.interpreter.results,
+        prefilled_tokens=stats.prefilled_tokens,
+        kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
+        evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
+        num_preemptions=stats.preemptions,
+        tunnels=worker.attach.registry.snapshot().tunnels,
+        registered=int(worker.registration.registered),
+    )

@@ -144,12 +144,11 @@ class Workload:
     def replay_old_events(self) -> None:
         """Report a load after its restore has ended, and a step after its release. Both must be ignored."""
         job, chunk = self.rng.choice(self._old_loads)
-        pages, late_events = self.pool.pages(), self.pool.late_events
+        pages = self.pool.pages()
         assert not self.pool.mark_loaded(job.assignment, chunk)
         if job not in self.engine.jobs:
             job.pages.computed(job.max_end)
         assert self.pool.pages() == pages
-        assert self.pool.late_events > late_events
 
     # --- Checkpoints ---
 

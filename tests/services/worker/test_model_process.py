@@ -102,7 +102,7 @@ async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
         assert worker.http_get("/healthz") and not worker.ready()
         await worker.until_ready()
         assert len((await generate(worker, PROMPT))[0]) == 20
-        assert "segue_worker_preemptions_total 0.0" in worker.http_get("/metrics")
+        assert "segue_worker_num_preemptions_total 0.0" in worker.http_get("/metrics")
 
         host = int(re.search(r"starting vLLM.* pid=(\d+)", worker.output)[1])
         os.kill(host, signal.SIGSTOP)

@@ -35,7 +35,7 @@ async def test_a_worker_registers_serves_and_deregisters_on_sigterm(catalog: Pro
         assert responses[-1].result.usage.generated_tokens == 6
         assert (await stub.Describe(worker_pb2.DescribeRequest())).endpoint.epoch == endpoint.epoch > 0
     metrics = await asyncio.to_thread(worker.http_get, "/metrics")
-    for sample in ('results_total{status="completed"} 1', "accepted_total 1", "registered 1", "pages_free{"):
+    for sample in ('results_total{status="completed"} 1', "prefilled_tokens_total 3", "registered 1", "pages{"):
         assert f"segue_worker_{sample}" in metrics
     assert await worker.exit_code(signal.SIGTERM) == 0, worker.output
     assert worker_id not in await list_endpoints(catalog)

@@ -13,6 +13,7 @@ import heapq
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from segue.chunks.tiers.metrics import Occupancy
 from segue.continuation.keys import ObjectKey
 
 ChangeStamp = tuple[int, int, int]
@@ -54,6 +55,8 @@ class CacheIndex:
         self._heap: list[tuple[float, int, ObjectKey]] = []
         self._clock = 0.0
         self._sequence = 0
+        self._leases = 0
+        self._evictions = 0
         self.used = 0
         self.reserved = 0
 
@@ -65,6 +68,10 @@ class CacheIndex:
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self._entries.values())
+
+    def occupancy(self) -> Occupancy:
+        """Return the current metrics. This method needs no lock."""
+        return Occupancy(self.used, self.cap, self._leases, self._evictions)
 
     def get(self, key: ObjectKey) -> Entry | None:
         return self._entries.get(key)
@@ -87,11 +94,13 @@ class CacheIndex:
 
     def lease(self, entry: Entry) -> None:
         """Protect an entry from eviction until `release`, and count the use."""
+        self._leases += 1
         entry.leases += 1
         entry.uses = min(_MAX_USES, entry.uses + 1)
 
     def release(self, entry: Entry) -> bool:
         """End a lease. Return True if the entry was removed meanwhile and the caller must now `free` it."""
+        self._leases -= 1
         entry.leases -= 1
         if entry.leases:
             return False
@@ -131,6 +140,7 @@ class CacheIndex:
             if entry is None or entry.priority != priority or entry.leases:
                 continue  # The heap item is stale, or the entry is leased and will be ranked again on release.
             self._clock = max(self._clock, priority)
+            self._evictions += 1
             self.remove(entry)
             return entry
         return None

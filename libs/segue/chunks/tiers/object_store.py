@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -38,9 +37,9 @@ from segue.chunks.errors import (
     UnreachableError,
 )
 from segue.chunks.tiers.base import ObjectBuffer, OwnedBuffer, Parts, StoredObject, TierKind, Transfer
+from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
-from segue.counters import counter
 from segue.s3.client import S3Client
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
 from segue.s3.settings import S3Config
@@ -56,22 +55,6 @@ _READ_BLOCK_BYTES = 1 << 20
 _ABORT_UPLOAD_TIMEOUT_S = 2.0
 _MIN_STAT_TIMEOUT_S = 1.0
 _PROBE_SIZES = (1, 4 << 20)
-
-
-@dataclass
-class ObjectStoreCounts:
-    """Metrics of the object store tier."""
-
-    gets: int = counter("Objects read")
-    puts: int = counter("Objects created by this worker")
-    existed: int = counter("Writes that found the object already present")
-    replaced: int = counter("Objects overwritten because they had the wrong size")
-    read_bytes: int = counter("Bytes read")
-    written_bytes: int = counter("Bytes written")
-    failed: int = counter("Requests that failed after all retries")
-    retried: int = counter("Request attempts that failed")
-    slow: int = counter("Requests that timed out")
-    rejected: int = counter("Objects that failed verification")
 
 
 class _Operation:
@@ -144,7 +127,7 @@ class ObjectStoreTier:
     ) -> None:
         self.bucket = config.bucket
         self.meter = CostMeter(_INITIAL_COST)
-        self.counts = ObjectStoreCounts()
+        self.counts = TierCounts()
         self._range_bytes, self._part_bytes, self._max_attempts = range_bytes, part_bytes, max_attempts
         # The pool also keeps the connections of the callers' own threads.
         self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
@@ -182,8 +165,7 @@ class ObjectStoreTier:
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
         """Download an object into a new buffer. Raises `SizeMismatchError` unless it is `size` bytes long."""
         data = self._read(key.text, size, _Operation(f"read of {key.text}", timeout_s, abort))
-        self.counts.gets += 1
-        self.counts.read_bytes += size
+        self.counts.record_read(size)
         return OwnedBuffer(data)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
@@ -195,10 +177,7 @@ class ObjectStoreTier:
         body = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
         stored = self._put(key.text, body, timeout_s)
         if stored.created:
-            self.counts.puts += 1
-            self.counts.written_bytes += body.nbytes
-        else:
-            self.counts.existed += 1
+            self.counts.record_write(body.nbytes)
         return stored
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
@@ -207,7 +186,7 @@ class ObjectStoreTier:
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
         """Count a corrupt object. Deleting it is left to the catalog's garbage collector."""
-        self.counts.rejected += 1
+        self.counts.errors["corrupt"] += 1
 
     def close(self) -> None:
         """Wait for running ranges and parts, which end by their deadlines, and close the connections."""
@@ -264,7 +243,6 @@ class ObjectStoreTier:
         existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
         if existing is not None and existing.size != len(body):
             self._write(key, body, operation, overwrite=True)
-            self.counts.replaced += 1
             existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
         if existing is None or existing.size != len(body):
             raise SizeMismatchError(
@@ -310,14 +288,11 @@ class ObjectStoreTier:
                 raise
             except TierError as error:
                 failures += 1
-                self.counts.retried += 1
                 delay_s = _BACKOFF.delay_s(failures, random.random())  # noqa: S311
                 if not error.retryable or failures >= self._max_attempts or delay_s >= operation.remaining_s:
-                    if isinstance(error, TierTimeoutError):
-                        self.counts.slow += 1
-                    else:
-                        self.counts.failed += 1
+                    self.counts.errors["timeout" if isinstance(error, TierTimeoutError) else "failed"] += 1
                     raise
+                self.counts.errors["retried"] += 1
             operation.transfer.wait(delay_s)  # Cancellation ends the wait early.
 
     def _attempt(self, operation: _Operation, send: Callable[[], T]) -> T:

@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import grpc
@@ -34,11 +33,11 @@ from segue.chunks.errors import (
 )
 from segue.chunks.gate import ByteGate
 from segue.chunks.tiers.base import ObjectBuffer, OwnedBuffer, StoredObject, TierKind, Transfer
+from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import worker_pb2 as pb
 from segue.contracts.v1 import worker_pb2_grpc
-from segue.counters import counter, gauge
 from segue.supervision import spawn
 
 T = TypeVar("T")
@@ -49,23 +48,6 @@ _MAX_CONNECTIONS = 64
 _TIMEOUT_SLACK_S = 1.0
 """How long a blocked thread waits beyond the timeout for the event loop to report it."""
 _PROBE_KEY = ObjectKey("00" * 32, "00" * 16, "00" * 32, "none", "00" * 32)
-
-
-@dataclass
-class PeerCounts:
-    """Metrics of the peer tier."""
-
-    gets: int = counter("Objects read from peers")
-    read_bytes: int = counter("Bytes read from peers, including failed and cancelled reads")
-    fetching: int = gauge("Objects being read from peers")
-    fetch_bytes: int = gauge("Bytes of objects being read from peers")
-    waiting: int = gauge("Reads from peers waiting for the concurrency or byte limit")
-    missing: int = counter("Objects that a peer no longer had")
-    stale: int = counter("Reads refused because the peer had restarted")
-    busy: int = counter("Reads refused because the peer was at its stream limit")
-    failed: int = counter("Reads from peers that failed for other reasons")
-    slow: int = counter("Reads from peers that timed out")
-    rejected: int = counter("Objects from peers that failed verification")
 
 
 class _Connection:
@@ -96,7 +78,7 @@ class PeerClient:
         self._connections: dict[str, _Connection] = {}  # By address, least recently used first.
         self._closed = False
         self.meter = CostMeter(_INITIAL_COST)
-        self.counts = PeerCounts()
+        self.counts = TierCounts()
 
     def peer(self, address: str, epoch: int) -> Peer:
         """Return a source for the worker process with this address and epoch."""
@@ -113,27 +95,13 @@ class PeerClient:
     ) -> memoryview:
         """Download an object. The timeout includes waiting for the limits. May raise `TierError`."""
         operation = f"read of {key.text} from {peer.address}"
-        async with _timeout(timeout_s, operation):
-            self.counts.waiting += 1
-            try:
-                await self._slots.acquire()
-                try:
-                    await self._gate.acquire(size)
-                except BaseException:
-                    self._slots.release()
-                    raise
-            finally:
-                self.counts.waiting -= 1
-            self.counts.fetching += 1
-            self.counts.fetch_bytes = self._gate.used
+        async with _timeout(timeout_s, operation), self._slots:
+            await self._gate.acquire(size)
             try:
                 data = await self._receive(peer, key, size, timeout_s, transfer)
             finally:
-                self.counts.fetching -= 1
-                self._slots.release()
                 self._gate.release(size)
-                self.counts.fetch_bytes = self._gate.used
-        self.counts.gets += 1
+        self.counts.record_read(size)
         return data
 
     async def _receive(
@@ -158,7 +126,6 @@ class PeerClient:
                         )
                     buffer[offset : offset + count] = piece.data
                     offset += count
-                    self.counts.read_bytes += count
                     if transfer is not None:
                         transfer.add_received(count)
             except grpc.aio.AioRpcError as error:
@@ -212,21 +179,21 @@ class PeerClient:
         message = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
         match error.code():
             case grpc.StatusCode.NOT_FOUND:
-                self.counts.missing += 1
+                self.counts.errors["missing"] += 1
                 return MissingObjectError(message, remedy="try another tier")
             case grpc.StatusCode.FAILED_PRECONDITION:
-                self.counts.stale += 1
+                self.counts.errors["stale_epoch"] += 1
                 return StaleEpochError(message, remedy="read the endpoint map again")
             case grpc.StatusCode.RESOURCE_EXHAUSTED:
-                self.counts.busy += 1
+                self.counts.errors["busy"] += 1
                 return BusyPeerError(message, remedy="try another tier")
             case grpc.StatusCode.DEADLINE_EXCEEDED:
                 return TierTimeoutError(message, remedy="check the peer's load and the network")
             case grpc.StatusCode.UNAVAILABLE:
-                self.counts.failed += 1
+                self.counts.errors["failed"] += 1
                 return UnreachableError(message, remedy="check the peer and the network")
             case _:
-                self.counts.failed += 1
+                self.counts.errors["failed"] += 1
                 return ServerFailedError(message, remedy="check the peer's log")
 
     def run_blocking(
@@ -281,7 +248,7 @@ class Peer:
                 lambda: self._client.fetch(self, key, size, timeout_s, abort), timeout_s, operation, abort
             )
         except TierTimeoutError:
-            self._client.counts.slow += 1
+            self._client.counts.errors["timeout"] += 1
             raise
         return OwnedBuffer(data)
 
@@ -293,7 +260,7 @@ class Peer:
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
         """Count a corrupt object. The peer quarantines its copy when it next verifies it."""
-        self._client.counts.rejected += 1
+        self._client.counts.errors["corrupt"] += 1
 
     def probe(self, timeout_s: float = 2.0) -> None:
         """Measure the round-trip time to the peer."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -20,29 +19,13 @@ from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import AbortedError, MissingObjectError, TierClosedError, TierFullError, TierTimeoutError
 from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
 from segue.chunks.tiers.cache_index import CacheIndex, ChangeStamp, Entry
+from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
-from segue.counters import counter, gauge
 
 _INITIAL_COST = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
 _WORD_BYTES = 8
-
-
-@dataclass
-class RamCounts:
-    """Metrics of the RAM tier."""
-
-    used_bytes: int = gauge("Bytes of chunks in host memory, including copies in progress")
-    cap_bytes: int = gauge("Capacity of the RAM tier in bytes")
-    objects: int = gauge("Objects in host memory")
-    leases: int = gauge("Active read leases on objects in host memory")
-    read_bytes: int = counter("Bytes read from host memory")
-    written_bytes: int = counter("Bytes stored in host memory")
-    evicted_objects: int = counter("Objects evicted from host memory to make room")
-    evicted_bytes: int = counter("Bytes evicted from host memory to make room")
-    refused_full: int = counter("Writes refused because the RAM tier was full")
-    quarantined: int = counter("Corrupt objects dropped from host memory")
 
 
 class RamTier:
@@ -73,7 +56,7 @@ class RamTier:
         self._copy_finished = threading.Condition(self._lock)
         self._copying: set[ObjectKey] = set()
         self._closed = False
-        self.counts = RamCounts(cap_bytes=cap)
+        self.counts = TierCounts()
 
     @property
     def used(self) -> int:
@@ -83,6 +66,9 @@ class RamTier:
     @property
     def cap(self) -> int:
         return self._index.cap
+
+    def occupancy(self) -> Occupancy:
+        return self._index.occupancy()
 
     def objects(self) -> tuple[ObjectKey, ...]:
         """Return the keys of all stored objects."""
@@ -123,8 +109,7 @@ class RamTier:
                 raise MissingObjectError(f"{key.text} is not in host memory", remedy="try another tier")
             self._index.lease(entry)
             data = self._data[key]
-            self.counts.leases += 1
-            self.counts.read_bytes += data.nbytes
+            self.counts.record_read(data.nbytes)
         if abort is not None:
             abort.add_received(data.nbytes)
         return _LeasedBuffer(self, entry, data)
@@ -138,10 +123,8 @@ class RamTier:
 
     def _release(self, entry: Entry) -> None:
         with self._lock:
-            self.counts.leases -= 1
             if self._index.release(entry):
                 self._index.free(entry)
-            self._update_gauges()
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
         """Copy an object into the tier unless it is already stored."""
@@ -153,7 +136,6 @@ class RamTier:
             if existing is None and refusal is None:
                 self._index.reserve(size)
                 self._copying.add(key)
-            self._update_gauges()
         self._notify_removed(removed)
         if refusal is not None:
             raise refusal
@@ -190,7 +172,6 @@ class RamTier:
                 existing = StoredObject(data.nbytes)
             if existing is None and refusal is None:
                 self._add(key, data, stamp)
-            self._update_gauges()
         self._notify_removed(removed)
         if refusal is not None:
             raise refusal
@@ -212,13 +193,11 @@ class RamTier:
             return StoredObject(entry.size), [], None
         removed: list[Entry] = []
         while size <= self.cap < self.used + size and (victim := self._index.pop_victim()) is not None:
-            self.counts.evicted_objects += 1
-            self.counts.evicted_bytes += victim.size
             self._free(victim)
             removed.append(victim)
         if self.used + size <= self.cap:
             return None, removed, None
-        self.counts.refused_full += 1
+        self.counts.errors["full"] += 1
         return (
             None,
             removed,
@@ -232,8 +211,7 @@ class RamTier:
         entry = self._index.add(key, data.nbytes)
         entry.verified_stamp = stamp
         self._data[key] = data
-        self.counts.written_bytes += data.nbytes
-        self._update_gauges()
+        self.counts.record_write(data.nbytes)
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """Remove an object if it is stored."""
@@ -248,12 +226,11 @@ class RamTier:
             entry = self._index.get(key)
             if entry is None:
                 return
-            self.counts.quarantined += corrupt
+            self.counts.errors["corrupt"] += corrupt
             if self._index.remove(entry):
                 self._free(entry)
             else:
                 self._data.pop(key, None)
-            self._update_gauges()
         self._notify_removed([entry])
 
     def _free(self, entry: Entry) -> None:
@@ -265,9 +242,6 @@ class RamTier:
     def _notify_removed(self, removed: list[Entry]) -> None:
         for entry in removed:
             self._on_removed(entry.key)
-
-    def _update_gauges(self) -> None:
-        self.counts.used_bytes, self.counts.objects = self.used, len(self._index)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -281,7 +255,6 @@ class RamTier:
                 if self._index.remove(entry):
                     self._free(entry)
             self._data.clear()
-            self._update_gauges()
 
 
 class _LeasedBuffer:

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from segue.chunks.cost import CostMeter, ReadCost
@@ -31,10 +30,10 @@ from segue.chunks.errors import (
 )
 from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
 from segue.chunks.tiers.cache_index import CacheIndex, Entry
+from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.ssd_files import DirectoryFiles, MappedFile, drop_page_cache, read_and_discard, sync_folder
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
-from segue.counters import counter, gauge
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,27 +41,6 @@ _WARNING_INTERVAL_S = 300.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
-
-
-@dataclass
-class SsdCounts:
-    """Metrics of the SSD tier."""
-
-    used_bytes: int = gauge("Bytes of files in the chunk directory, including writes in progress")
-    cap_bytes: int = gauge("Capacity of the chunk directory in bytes")
-    files: int = gauge("Files in the chunk directory")
-    leases: int = gauge("Active read leases on files")
-    read_bytes: int = counter("Bytes of files mapped for reading")
-    written_bytes: int = counter("Bytes written")
-    evicted_files: int = counter("Files evicted to make room")
-    evicted_bytes: int = counter("Bytes evicted to make room")
-    refused_full: int = counter("Writes refused because the directory or the disk was full")
-    disk_full: int = counter("Writes that ran into a full disk")
-    quarantined: int = counter("Corrupt files moved to quarantine")
-    vanished: int = counter("Files that were deleted from outside or became unreadable")
-    recreated: int = counter("Times the chunk directory was recreated after being emptied or deleted")
-    io_errors: int = counter("Disk operations that failed for a reason other than a full disk")
-    leftovers: int = counter("Files with invalid names quarantined at startup")
 
 
 class SsdTier:
@@ -103,7 +81,7 @@ class SsdTier:
         self._cooldown_until = 0.0
         self._next_warning = 0.0
         self._closed = False
-        self.counts = SsdCounts(cap_bytes=cap)
+        self.counts = TierCounts()
         self._index_existing_files()
 
     @property
@@ -120,6 +98,9 @@ class SsdTier:
     def cap(self) -> int:
         return self._index.cap
 
+    def occupancy(self) -> Occupancy:
+        return self._index.occupancy()
+
     def objects(self) -> tuple[ObjectKey, ...]:
         """Return the keys of all stored objects."""
         with self._lock:
@@ -134,14 +115,12 @@ class SsdTier:
         files = sorted(self._files.scan(), key=lambda file: file.modified_ns)
         for file in files:
             if file.key is None:
-                self.counts.leftovers += 1
                 self._files.quarantine(file.path, "unknown")
             else:
                 self._index.add(file.key, file.size)
         with self._lock:
             removed = self._evict_down_to(self.cap)
         self._notify_removed(removed)
-        self._update_gauges()
 
     def _recover(self) -> None:
         """Forget files that were deleted from outside, and recreate the directory if necessary.
@@ -163,11 +142,9 @@ class SsdTier:
                         lost.append(entry)
                         if self._index.remove(entry):
                             self._index.free(entry)
-                self.counts.vanished += len(lost)
-                self._update_gauges()
+                self.counts.errors["missing"] += len(lost)
                 if not self._files.intact():
                     self._files.recreate()
-                    self.counts.recreated += 1
                     _LOG.warning("chunk directory %s was emptied or deleted; recreated it", root)
                 elif lost:
                     _LOG.warning("files were deleted from chunk directory %s; dropped them from the index", root)
@@ -181,7 +158,7 @@ class SsdTier:
 
     def _note_io_error(self, error: Exception) -> None:
         """Count a disk error. A broken disk fails every operation, so the warning is rate-limited."""
-        self.counts.io_errors += 1
+        self.counts.errors["failed"] += 1
         if (now := time.monotonic()) >= self._next_warning:
             self._next_warning = now + _WARNING_INTERVAL_S
             _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
@@ -210,7 +187,6 @@ class SsdTier:
             if entry is None:
                 raise MissingObjectError(f"{key.text} is not in the chunk directory", remedy="try another tier")
             self._index.lease(entry)
-            self.counts.leases += 1
         try:
             mapped = self._files.map(key)
         except OSError as error:
@@ -223,7 +199,7 @@ class SsdTier:
             raise MissingObjectError(
                 f"{key.text} cannot be opened ({error.strerror})", remedy="try another tier"
             ) from error
-        self.counts.read_bytes += mapped.data.nbytes
+        self.counts.record_read(mapped.data.nbytes)
         if abort is not None:
             abort.add_received(mapped.data.nbytes)
         return _LeasedFile(self, entry, mapped)
@@ -238,9 +214,8 @@ class SsdTier:
     def _release(self, entry: Entry, *, vanished: bool = False) -> None:
         newly_removed = False
         with self._lock:
-            self.counts.leases -= 1
             if vanished and not entry.removed:
-                self.counts.vanished += 1
+                self.counts.errors["missing"] += 1
                 self._index.remove(entry)
                 newly_removed = True
             if self._index.release(entry):
@@ -280,8 +255,7 @@ class SsdTier:
                 changed_folders = self._files.publish(temporary, key)
                 self._unreserve(key, size)
                 self._index.add(key, size)
-                self.counts.written_bytes += size
-                self._update_gauges()
+                self.counts.record_write(size)
         except BaseException as error:
             with suppress(OSError):
                 temporary.unlink()
@@ -306,20 +280,20 @@ class SsdTier:
         """
         if time.monotonic() < self._cooldown_until or size > self.cap:
             reason = "it exceeds the cap" if size > self.cap else "writes are paused after a full disk"
+            self.counts.errors["full"] += 1
             return [], self._full_error(key, size, reason)
         removed = self._evict_down_to(self.cap - size)
         try:
             while (disk_full := not self._disk_has_room(size)) and (entry := self._index.pop_victim()) is not None:
-                self._evict(entry)
+                self._free(entry)
                 removed.append(entry)
         except OSError as error:
             return removed, self._io_error(key, error)
         if disk_full or self.used + size > self.cap:
-            self._update_gauges()
+            self.counts.errors["full"] += 1
             return removed, self._full_error(key, size, "nothing more can be evicted")
         self._index.reserve(size)
         self._writing.add(key)
-        self._update_gauges()
         return removed, None
 
     def _disk_has_room(self, size: int) -> bool:
@@ -329,17 +303,11 @@ class SsdTier:
     def _evict_down_to(self, limit: int) -> list[Entry]:
         removed: list[Entry] = []
         while self.used > limit and (entry := self._index.pop_victim()) is not None:
-            self._evict(entry)
+            self._free(entry)
             removed.append(entry)
         return removed
 
-    def _evict(self, entry: Entry) -> None:
-        self.counts.evicted_files += 1
-        self.counts.evicted_bytes += entry.size
-        self._free(entry)
-
     def _full_error(self, key: ObjectKey, size: int, reason: str) -> TierFullError:
-        self.counts.refused_full += 1
         return TierFullError(
             f"chunk directory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used): {reason}",
             remedy="raise the directory's cap, or free disk space",
@@ -353,11 +321,10 @@ class SsdTier:
         if error.errno not in _FULL_ERRORS:
             return self._io_error(key, error)
         with self._lock:
-            self.counts.disk_full += 1
+            self.counts.errors["disk_full"] += 1
             self._cooldown_until = time.monotonic() + self._full_cooldown_s
             # Free about as much as this write needed, so that other users of the disk can continue.
             removed = self._evict_down_to(max(0, self.used - size))
-            self._update_gauges()
             refusal = self._full_error(key, size, f"{error.strerror}")
         self._notify_removed(removed)
         return refusal
@@ -371,7 +338,6 @@ class SsdTier:
             self._writing.discard(key)
             self._write_finished.notify_all()
             self._index.unreserve(size)
-            self._update_gauges()
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """Remove an object. A leased file is deleted when its last lease ends."""
@@ -382,7 +348,6 @@ class SsdTier:
                 return
             if self._index.remove(entry):
                 self._free(entry)
-            self._update_gauges()
         self._notify_removed([entry])
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
@@ -391,11 +356,10 @@ class SsdTier:
             entry = self._index.get(key)
             if entry is None:
                 return
-            self.counts.quarantined += 1
+            self.counts.errors["corrupt"] += 1
             if self._index.remove(entry):
                 self._index.free(entry)
             self._files.quarantine(self._files.path(key), error.reason)
-            self._update_gauges()
         self._notify_removed([entry])
 
     def _free(self, entry: Entry) -> None:
@@ -406,14 +370,10 @@ class SsdTier:
             except OSError as error:
                 self._note_io_error(error)
         self._index.free(entry)
-        self._update_gauges()
 
     def _notify_removed(self, entries: list[Entry]) -> None:
         for entry in entries:
             self._on_removed(entry.key)
-
-    def _update_gauges(self) -> None:
-        self.counts.used_bytes, self.counts.files = self.used, len(self._index)
 
     def _check_open(self) -> None:
         if self._closed:

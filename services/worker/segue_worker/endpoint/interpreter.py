@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from segue.controller.inbox import Inbox
-from segue.controller.protocol import AssignmentId, Cancel, Offer, OfferReply, Pages, Result, Tier
+from segue.controller.protocol import AssignmentId, Cancel, Offer, OfferReply, Pages, Result, ResultStatus, Tier
 from segue.controller.worker.effects import (
     Drained,
     EmitDelta,
@@ -98,8 +97,7 @@ class Interpreter:
         crash_on: tuple[int, ...] = (),
     ) -> None:
         self.machine = machine
-        self.accepted = 0
-        self.results: Counter[str] = Counter()
+        self.results = {status.name.lower(): 0 for status in ResultStatus if status}
         self.drained = asyncio.Event()
         self.cancelled_by_drain = 0
         self._engine = engine
@@ -266,7 +264,6 @@ class Interpreter:
         assert sink is not None, "reservations are synchronous, so every reply is sent from inside `offer`"
         sink.send(reply)
         if reply.accepted:
-            self.accepted += 1
             self._sinks[reply.assignment] = sink
         else:
             sink.close()

@@ -99,17 +99,15 @@ class EngineStats:
         pages: Current page counts by layer group name.
         evicted_pages: Pages evicted since startup, by reason.
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
-        late_events: Loads and steps that were ignored because they finished after their pages were released.
         preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
-        prefilled_tokens: Prompt tokens computed since startup by the count of an external scheduler, if there is one.
+        prefilled_tokens: Prompt tokens computed since startup.
     """
 
     pages: Mapping[str, Pages]
     evicted_pages: Mapping[str, int]
     coalesced_jobs: int = 0
-    late_events: int = 0
     preemptions: int = 0
-    prefilled_tokens: int | None = None
+    prefilled_tokens: int = 0
 
     @property
     def largest_group(self) -> Pages:

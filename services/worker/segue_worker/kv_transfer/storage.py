@@ -65,7 +65,7 @@ class Storage:
         self.volume_id = tiers.local.volume_id
         self.ram_journal = tiers.local.ram_journal
         self.replicas = replicas
-        self.usage = UsageReporter(catalog, counts.chunk_uses)
+        self.usage = UsageReporter(catalog)
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
         self.restorer = ChunkRestorer(engine, layout, tiers, self._costs, self.usage, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(engine, layout, tiers, catalog, settings.checkpoint, counts.checkpoint)

@@ -74,15 +74,15 @@ def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Harness:
 
     match request.param:
         case "memory":
-            return Harness(tier, tier, corrupt_buffer, lambda: tier.counts.quarantined, quarantines=True)
+            return Harness(tier, tier, corrupt_buffer, lambda: tier.counts.errors["corrupt"], quarantines=True)
         case "directory":
-            return Harness(tier, tier, corrupt_file, lambda: tier.counts.quarantined, quarantines=True)
+            return Harness(tier, tier, corrupt_file, lambda: tier.counts.errors["corrupt"], quarantines=True)
         case "served":
             return Harness(
-                tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.rejected, quarantines=False
+                tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.errors["corrupt"], quarantines=False
             )
         case _:
-            return Harness(tier, tier, corrupt_object, lambda: tier.counts.rejected, quarantines=False)
+            return Harness(tier, tier, corrupt_object, lambda: tier.counts.errors["corrupt"], quarantines=False)
 
 
 @pytest.fixture(params=["ram", "ssd"])
@@ -375,7 +375,7 @@ def test_leased_objects_are_kept_and_counted(open_bounded_tier):
     tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
     assert tier.used == 2 * size and bytes(held[1].view.data) == objects[1][0].to_bytes()
     held[1].release()
-    assert tier.counts.leases == 0
+    assert tier.occupancy().leases == 0
 
 
 def test_unused_object_is_evicted_first(open_bounded_tier):
@@ -436,4 +436,4 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
     assert not failures, failures
     assert seen["read"] > 10 and seen["created"] > 4 + 10, "nothing was evicted"
     assert tier.used == sum(tier.stat(key, timeout_s=TIMEOUT_S).size for key in tier.objects())
-    assert tier.counts.leases == 0
+    assert tier.occupancy().leases == 0

@@ -98,7 +98,7 @@ def test_unresponsive_store_times_out(link: FaultyLink, proxied: ObjectStoreTier
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     with pytest.raises(TierTimeoutError):
         open_verified(proxied, large[1], timeout_s=0.3)
-    assert proxied.counts.slow >= 1
+    assert proxied.counts.errors["timeout"] >= 1
 
 
 def test_slow_link_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
@@ -116,7 +116,7 @@ def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTi
             return False
 
     opened = open_verified(proxied, large[1], timeout_s=TIMEOUT_S, abort=HealDuringBackoff())
-    assert bytes(opened.view.data) == large[0].to_bytes() and proxied.counts.retried >= 1
+    assert bytes(opened.view.data) == large[0].to_bytes() and proxied.counts.errors["retried"] >= 1
     opened.release()
 
 
@@ -152,7 +152,7 @@ def test_stalled_read_fails_before_the_deadline(link: FaultyLink, bucket: S3Conf
     store = ObjectStoreTier(replace(bucket, endpoint=link.proxy.address), stall_timeout_s=0.1)
     with closing(store), pytest.raises(TierTimeoutError):
         open_verified(store, large[1], timeout_s=NEVER_S)
-    assert (store.counts.retried, store.counts.slow) == (3, 1)
+    assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (2, 1)
 
 
 def test_wrong_secret(bucket: S3Config, large) -> None:
@@ -190,14 +190,14 @@ def test_put_overwrites_a_wrong_sized_object(store: ObjectStoreTier, raw_client,
     """Some stores keep an empty object when a writer dies, which must not block the key forever."""
     encoded, expected = sample(time.monotonic_ns())
     raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(leftover), len(leftover))
-    before = store.counts.replaced
     stored = store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    assert not stored.created and stored.size == encoded.size and store.counts.replaced == before + 1
+    assert not stored.created and stored.size == encoded.size
     opened = open_verified(store, expected, timeout_s=TIMEOUT_S)
     assert bytes(opened.view.data) == encoded.to_bytes()
     opened.release()
-    assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).etag == stored.etag
-    assert store.counts.replaced == before + 1
+    with patch.object(store._client, "put", wraps=store._client.put) as put:
+        assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).etag == stored.etag
+    assert [call.kwargs["overwrite"] for call in put.call_args_list] == [False]
 
 
 def test_put_is_idempotent_after_a_lost_response(

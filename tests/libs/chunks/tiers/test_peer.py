@@ -22,7 +22,7 @@ from segue.chunks.errors import (
     UnreachableError,
 )
 from segue.chunks.tiers.base import Transfer
-from segue.chunks.tiers.peer import PIECE_BYTES
+from segue.chunks.tiers.peer import PIECE_BYTES, PeerClient
 from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
 from segue.chunks.verification import open_verified
@@ -71,7 +71,11 @@ def test_object_is_sent_in_pieces_of_at_most_1_mib(served: ServedPeer, large) ->
     assert b"".join(piece.data for piece in pieces) == encoded.to_bytes()
     opened = open_verified(served.peer, expected, timeout_s=TIMEOUT_S)
     assert bytes(opened.view.data) == encoded.to_bytes()
-    assert served.client.counts.read_bytes == encoded.size == served.chunks.counts.served_bytes - encoded.size
+    assert (
+        served.client.counts.transferred_bytes["read"]
+        == encoded.size
+        == served.chunks.counts.served_bytes - encoded.size
+    )
     opened.release()
 
 
@@ -81,7 +85,7 @@ def test_stale_epoch_is_refused(served: ServedPeer, large) -> None:
         open_verified(stale, large[1], timeout_s=TIMEOUT_S)
     with pytest.raises(StaleEpochError):
         stale.stat(large[1].key, timeout_s=TIMEOUT_S)
-    assert served.client.counts.stale == 2 and served.chunks.counts.served_bytes == 0
+    assert served.client.counts.errors["stale_epoch"] == 2 and served.chunks.counts.served_bytes == 0
 
 
 def test_restarted_peer_requires_its_new_epoch(served: ServedPeer, large) -> None:
@@ -108,9 +112,11 @@ def test_peer_serves_from_ram(directory: SsdTier) -> None:
             open_verified(served.peer, expected, timeout_s=TIMEOUT_S)
         memory.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
         open_verified(served.peer, expected, timeout_s=TIMEOUT_S).release()
-        assert memory.counts.read_bytes == encoded.size and directory.counts.read_bytes == 0
-        wait_until(lambda: memory.counts.leases == 0)
-        assert served.chunks.counts.served == 1 and served.chunks.counts.missing == 1
+        assert (
+            memory.counts.transferred_bytes["read"] == encoded.size and directory.counts.transferred_bytes["read"] == 0
+        )
+        wait_until(lambda: memory.occupancy().leases == 0)
+        assert served.chunks.counts.served_bytes == encoded.size and served.client.counts.errors["missing"] == 1
     finally:
         served.close()
 
@@ -141,7 +147,7 @@ def test_removal_during_a_send_does_not_corrupt_it(directory: SsdTier, medium: s
 
     try:
         assert served.server_loop.run(read()) == encoded.to_bytes()
-        assert tier.counts.leases == 0
+        assert tier.occupancy().leases == 0
         tier.put(other.key, other.parts, timeout_s=TIMEOUT_S)
     finally:
         served.close()
@@ -160,22 +166,37 @@ def test_server_limits_concurrent_streams(directory: SsdTier, large) -> None:
             return len((await anext(pieces)).data)
 
         assert served.server_loop.run(first()) == PIECE_BYTES
-        assert served.chunks.counts.streams == 1 and served.chunks.counts.piece_bytes == PIECE_BYTES
+        assert served.chunks.counts.streams == 1
         with pytest.raises(BusyPeerError):
             open_verified(served.peer, large[1], timeout_s=TIMEOUT_S)
         served.server_loop.run(pieces.aclose())
-        assert served.chunks.counts.piece_bytes == served.chunks.counts.streams == 0
+        assert served.chunks.counts.streams == 0
         open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release()
         counts = served.chunks.counts
         wait_until(lambda: counts.streams == 0)
-        assert (counts.refused, counts.aborted, counts.served) == (1, 1, 1) and served.client.counts.busy == 1
+        assert counts.served_bytes == large[0].size and served.client.counts.errors["busy"] == 1
     finally:
         served.close()
 
 
+def count_receiving(client: PeerClient) -> list[int]:
+    """Return a list that gets the number of running downloads whenever one starts or ends."""
+    history, receive = [0], client._receive
+
+    async def counted(*args):
+        history.append(history[-1] + 1)
+        try:
+            return await receive(*args)
+        finally:
+            history.append(history[-1] - 1)
+
+    client._receive = counted
+    return history
+
+
 def test_client_limits_concurrent_calls(directory: SsdTier, large) -> None:
     served = ServedPeer(directory, calls=2)
-    peak = 0
+    receiving = count_receiving(served.client)
     try:
         threads = [
             threading.Thread(target=lambda: open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release())
@@ -183,11 +204,10 @@ def test_client_limits_concurrent_calls(directory: SsdTier, large) -> None:
         ]
         for thread in threads:
             thread.start()
-        while any(thread.is_alive() for thread in threads):
-            peak = max(peak, served.client.counts.fetching)
-            time.sleep(0.001)
-        assert peak <= 2 and served.client.counts.gets == 8
-        assert served.client.counts.fetching == served.client.counts.fetch_bytes == served.client.counts.waiting == 0
+        for thread in threads:
+            thread.join()
+        assert max(receiving) <= 2 and served.client.counts.transfers["read"] == 8
+        assert receiving[-1] == served.client._gate.used == 0
     finally:
         served.close()
 
@@ -199,14 +219,14 @@ def test_cancellation_frees_client_and_server(served: ServedPeer, link: FaultyLi
     transfer = Transfer()
     with ThreadPoolExecutor(1) as executor:
         read = executor.submit(open_verified, slow, large[1], timeout_s=TIMEOUT_S, abort=transfer)
-        wait_until(lambda: served.client.counts.fetching == 1)
+        wait_until(lambda: served.client._gate.used == large[0].size)
         transfer.set()
         assert isinstance(read.exception(), AbortedError)
-    wait_until(lambda: served.client.counts.fetching == 0)
+    wait_until(lambda: served.client._gate.used == 0)
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
     wait_until(lambda: served.chunks.counts.streams == 0)
-    assert served.directory.counts.leases == 0
+    assert served.directory.occupancy().leases == 0
 
 
 def test_unresponsive_peer_times_out(served: ServedPeer, link: FaultyLink, large) -> None:
@@ -214,7 +234,7 @@ def test_unresponsive_peer_times_out(served: ServedPeer, link: FaultyLink, large
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     with pytest.raises(TierTimeoutError):
         open_verified(served.connect(link.proxy.address), large[1], timeout_s=0.3)
-    assert served.client.counts.slow == 1
+    assert served.client.counts.errors["timeout"] == 1
 
 
 def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: FaultyLink, large) -> None:
@@ -233,7 +253,7 @@ def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: FaultyLink, lar
 def test_connection_refused(served: ServedPeer, large) -> None:
     with pytest.raises(TierError):
         open_verified(served.connect("127.0.0.1:9"), large[1], timeout_s=TIMEOUT_S)
-    assert served.client.counts.failed + served.client.counts.slow == 1
+    assert served.client.counts.errors["failed"] + served.client.counts.errors["timeout"] == 1
 
 
 class ScriptedChunks:

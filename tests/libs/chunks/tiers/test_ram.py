@@ -132,7 +132,7 @@ class RamMachine(RuleBasedStateMachine):
         counted = sum(memory.stat(key, timeout_s=1).size for key in memory.objects())
         assert counted <= memory.used <= memory.cap
         assert memory.used == counted or self.held
-        assert memory.counts.used_bytes == memory.used and memory.counts.leases == len(self.held)
+        assert memory.occupancy().used_bytes == memory.used and memory.occupancy().leases == len(self.held)
         assert self.reported == {key.hash for key in memory.objects()}
         assert set(memory._data) == set(memory.objects())
 

@@ -49,7 +49,7 @@ def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> Non
     (root / "tmp" / "half").write_bytes(b"half a file")
     (root / "v1" / "stray").write_bytes(b"not an object")
     second = SsdTier(root, cap=1 << 30)
-    assert (second.volume_id, second.used, second.counts.leftovers) == (volume_id, used, 1)
+    assert (second.volume_id, second.used, len(list((root / "quarantine").iterdir()))) == (volume_id, used, 1)
     assert second.used == bytes_on_disk(root) == sum(encoded.size for encoded, _ in samples)
     assert not list((root / "tmp").iterdir())
     for _, expected in samples:
@@ -91,7 +91,7 @@ def test_corrupt_file_is_quarantined_and_reported(tmp_path: Path) -> None:
         open_verified(directory, expected, timeout_s=5)
     assert (
         removed_keys == [encoded.key]
-        and directory.counts.quarantined == 1
+        and directory.counts.errors["corrupt"] == 1
         and directory.used == bytes_on_disk(tmp_path) == 0
     )
     assert [file.name.split("-")[0] for file in (tmp_path / "quarantine").iterdir()] == ["content_mismatch"]
@@ -111,7 +111,7 @@ def test_the_quarantine_is_bounded(tmp_path: Path) -> None:
         (tmp_path / encoded.key.text).write_bytes(b"x")
         with pytest.raises(ObjectError):
             open_verified(directory, expected, timeout_s=5)
-    assert len(list((tmp_path / "quarantine").iterdir())) == 16 and directory.counts.quarantined == 20
+    assert len(list((tmp_path / "quarantine").iterdir())) == 16 and directory.counts.errors["corrupt"] == 20
     directory.close()
 
 
@@ -123,7 +123,7 @@ def test_externally_deleted_file_is_dropped_from_the_index(tmp_path: Path) -> No
     (tmp_path / encoded.key.text).unlink()
     with pytest.raises(MissingObjectError):
         open_verified(directory, expected, timeout_s=5)
-    assert directory.used == 0 and removed_keys == [encoded.key] and directory.counts.vanished == 1
+    assert directory.used == 0 and removed_keys == [encoded.key] and directory.counts.errors["missing"] == 1
     directory.close()
 
 
@@ -151,7 +151,7 @@ def test_write_is_refused_when_all_files_are_leased(tmp_path: Path) -> None:
         held.append(open_verified(directory, expected, timeout_s=5))
     with pytest.raises(TierFullError, match="nothing more can be evicted"):
         directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
-    assert directory.counts.refused_full == 1 and directory.used == bytes_on_disk(tmp_path)
+    assert directory.counts.errors["full"] == 1 and directory.used == bytes_on_disk(tmp_path)
     for opened in held:
         opened.release()
     directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
@@ -166,7 +166,7 @@ def test_keep_free_is_respected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     for encoded in samples:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
         assert directory.used == bytes_on_disk(tmp_path) <= 2 * size
-    assert directory.counts.evicted_files == 2
+    assert directory.occupancy().evicted_objects == 2
     directory.close()
 
 
@@ -185,7 +185,7 @@ def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(TierFullError):
         directory.put(samples[1].key, samples[1].parts, timeout_s=5)
     # The tier freed space and deleted the partial file.
-    assert directory.counts.disk_full == 1 and directory.counts.evicted_files == 1
+    assert directory.counts.errors["disk_full"] == 1 and directory.occupancy().evicted_objects == 1
     assert directory.used == bytes_on_disk(tmp_path) == 0 and not list((tmp_path / "tmp").iterdir())
     monkeypatch.setattr(ssd_files, "write_all", write_all)
     assert directory.put(samples[1].key, samples[1].parts, timeout_s=5).created
@@ -204,7 +204,7 @@ def test_writes_pause_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
     for seed in range(5):
         with pytest.raises(TierFullError):
             directory.put(sample(seed)[0].key, sample(seed)[0].parts, timeout_s=5)
-    assert attempts["writes"] == 1 and directory.counts.refused_full == 5
+    assert attempts["writes"] == directory.counts.errors["disk_full"] == 1 and directory.counts.errors["full"] == 4
     directory.close()
 
 
@@ -331,7 +331,7 @@ def test_sigkill_leaves_only_complete_files(tmp_path: Path) -> None:
             writer.send_signal(signal.SIGKILL)
             assert writer.wait(10) == -signal.SIGKILL
         directory = SsdTier(tmp_path, cap=cap)
-        assert directory.used == bytes_on_disk(tmp_path) <= cap and directory.counts.leftovers == 0
+        assert directory.used == bytes_on_disk(tmp_path) <= cap and not list(tmp_path.glob("quarantine/*"))
         assert not list((tmp_path / "tmp").iterdir())
         for key in directory.objects():
             open_by_key((tmp_path / key.text).read_bytes(), key).release()

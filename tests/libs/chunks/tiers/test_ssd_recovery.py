@@ -92,7 +92,7 @@ def test_disk_errors_are_tier_errors_and_logged_once(
                     put(directory, seed)
             directory.remove(removed, timeout_s=5)
             directory.reject(damaged, Mock(reason=ContentMismatchError.reason))
-        assert failing.called and directory.counts.io_errors
+        assert failing.called and directory.counts.errors["failed"]
         assert len(caplog.records) == 1
         put(directory, 4)
         assert directory.used == sum((tmp_path / key.text).stat().st_size for key in directory.objects())

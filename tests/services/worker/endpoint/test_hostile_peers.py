@@ -125,7 +125,6 @@ def state(worker: RunningWorker) -> dict[str, object]:
         "assignments": repr(worker.machine._assignments),
         "epoch": worker.machine.epoch,
         "draining": worker.machine.draining,
-        "accepted": worker.interpreter.accepted,
         "results": dict(worker.interpreter.results),
         "free pages": {group: pages.free for group, pages in worker.engine.stats().pages.items()},
         "tunnels and routes": (snapshot.tunnels, snapshot.routes),

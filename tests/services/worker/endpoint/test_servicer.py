@@ -12,6 +12,7 @@ from segue.controller.protocol import (
     DeclineReason,
     ResultStatus,
 )
+from segue.controller.worker.machine import Phase
 from segue.service.errors import read_error
 from segue_worker.endpoint.observer import address_family
 from tests.services.worker.harness import (
@@ -63,7 +64,9 @@ async def test_a_cancelled_or_expired_call_cancels_its_generation() -> None:
             async for _ in worker.stub.Generate(generate_request(PROMPT), timeout=0.3):
                 pass
         assert expired.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        await until(lambda: worker.interpreter.results["cancelled"] == worker.interpreter.accepted)
+        machine, results = worker.machine, worker.interpreter.results
+        await until(lambda: all(machine.phase(assignment) is Phase.FENCED for assignment in machine.assignments()))
+        assert results["cancelled"] == sum(results.values()) > 0
         worker.engine.resume()
         await worker.wait_idle()
 

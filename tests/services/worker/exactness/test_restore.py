@@ -48,9 +48,9 @@ async def test_from_a_local_tier_after_eviction(tier: Tier, folder, stores, prom
         for prompt in prompts[:40]:
             first, chain = await store_turn(worker, prompt)
             await worker.evict_all()
-            gets = worker.storage.tiers.store.counts.gets
+            gets = worker.storage.tiers.store.counts.transfers["read"]
             await restore(worker, first, chain, tier)
-            assert worker.storage.tiers.store.counts.gets == gets
+            assert worker.storage.tiers.store.counts.transfers["read"] == gets
 
 
 async def test_from_ssd_after_recomputing_stored_chunks(folder, stores, prompts, restore, tmp_path) -> None:
@@ -59,7 +59,7 @@ async def test_from_ssd_after_recomputing_stored_chunks(folder, stores, prompts,
     async with run_worker(folder, stores, chunk_dir=tmp_path, ram_bytes=0) as worker:
         await worker.submit(prompts[0], 32, tenant_salt=first.request.tenant_salt)
         await worker.evict_all()
-        assert worker.storage.counts.checkpoint.already_durable
+        assert worker.storage.counts.checkpoint.durable["already_durable"]
         await restore(worker, first, chain, Tier.SSD)
 
 

@@ -113,7 +113,7 @@ async def test_a_corrupt_peer_falls_back_to_prefill(kind, folder, stores, conver
         damage_files(tmp_path, kind)
         assert await conversations.resume(worker) == set()
         counts = worker.storage.counts.restore
-        assert counts.corrupt + counts.gone + counts.unavailable > 0
+        assert counts.corrupt + counts.attempts["gone"] + counts.attempts["unavailable"] > 0
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
@@ -175,7 +175,7 @@ async def test_an_object_store_outage(fault: str, folder, stores, conversations,
             proxy.reset()
         assert await conversations.resume(worker) == set()
         counts = worker.storage.counts.restore
-        assert counts.unavailable + counts.too_slow + counts.corrupt > 0
+        assert counts.attempts["unavailable"] + counts.attempts["too_slow"] + counts.corrupt > 0
         proxy.heal()
         proxy.reset()
 
@@ -185,4 +185,4 @@ async def test_a_full_disk_leaves_the_object_store_usable(folder, stores, conver
         with patch.object(os, "writev", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))):
             await conversations.store_and_evict(worker)
             assert await conversations.resume(worker) == {Tier.OBJECT}
-        assert worker.storage.counts.local_cache.ssd_write_failures > 0
+        assert worker.storage.tiers.local.ssd.counts.errors["disk_full"] > 0

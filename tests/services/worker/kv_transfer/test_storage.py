@@ -29,7 +29,7 @@ async def test_another_worker_restores_from_s3_and_after_a_restart_from_its_ssd(
 
     restarted = await start_worker()
     assert set(await restarted.restore(entries, tokens=tokens)) == {Tier.SSD}
-    assert restarted.store.counts.gets == 0
+    assert restarted.store.counts.transfers["read"] == 0
     assert restarted.storage.disk_usage().used == sum(path.stat().st_size for path in restarted.files())
 
 

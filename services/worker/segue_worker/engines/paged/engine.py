@@ -72,6 +72,7 @@ class PagedEngine(Engine):
     def __init__(self, info: EngineInfo, num_pages: Mapping[str, int]) -> None:
         self._info = info
         self._event_loop = asyncio.get_running_loop()
+        self._prefilled_tokens = 0
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
@@ -203,6 +204,8 @@ class PagedEngine(Engine):
         batch: list[EngineEvent] = []
         for event in events:
             batch.append(event)
+            if isinstance(event, PrefillFinished):
+                self._prefilled_tokens += event.computed_tokens
             if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
                 new_tokens = event.tokens if isinstance(event, TokensGenerated) else ()
                 completed = self.pool.append_tokens(event.assignment, new_tokens)
@@ -254,7 +257,9 @@ class PagedEngine(Engine):
         return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._restoring.values()])
 
     def stats(self) -> EngineStats:
-        return EngineStats(self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), self.pool.late_events)
+        return EngineStats(
+            self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), prefilled_tokens=self._prefilled_tokens
+        )
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
         changes = self.pool.changes_since(version)

@@ -63,7 +63,7 @@ class ReplicaReporter:
             self._pending.move_to_end(replica_id)
             if len(self._pending) > _MAX_PENDING:
                 self._pending.popitem(last=False)
-                self._counts.dropped += 1
+                self._counts.updates["dropped"] += 1
             self._counts.waiting = len(self._pending)
         if was_empty and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._has_updates.set)
@@ -86,7 +86,7 @@ class ReplicaReporter:
                 # An abandoned call could be applied after the next one and overwrite a newer state.
                 unknown_chunks = await run_to_completion(self._catalog.set_replicas(updates))
             except CatalogRefusedError:
-                self._counts.dropped += len(updates)
+                self._counts.updates["dropped"] += len(updates)
             except CatalogUnavailableError:
                 self._requeue(batch)
                 return False
@@ -95,8 +95,8 @@ class ReplicaReporter:
                 raise
             else:
                 ignored = sum(update.hash in unknown_chunks for update in updates)
-                self._counts.unknown += ignored
-                self._counts.sent += len(updates) - ignored
+                self._counts.updates["unknown_chunk"] += ignored
+                self._counts.updates["recorded"] += len(updates) - ignored
         return True
 
     def _take_batch(self) -> dict[_ReplicaId, _Update]:

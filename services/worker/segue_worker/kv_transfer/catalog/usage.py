@@ -7,7 +7,6 @@ import random
 from itertools import islice
 
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, ChunkId
-from segue_worker.kv_transfer.metrics import UsageCounts
 
 _INTERVAL_S = 60.0
 _MAX_PENDING = 10_000
@@ -17,18 +16,14 @@ _BATCH_SIZE = 1_000
 class UsageReporter:
     """Collects the set of used chunks and sends it about once a minute. Use it on the event loop only."""
 
-    def __init__(self, catalog: CatalogClient, counts: UsageCounts) -> None:
+    def __init__(self, catalog: CatalogClient) -> None:
         self._catalog = catalog
-        self._counts = counts
         self._pending: set[ChunkId] = set()
 
     def record(self, fingerprint: str, chunk_hash: str) -> None:
-        """Note that a chunk was restored."""
-        chunk = (fingerprint, chunk_hash)
+        """Note that a chunk was restored, unless the set is full."""
         if len(self._pending) < _MAX_PENDING:
-            self._pending.add(chunk)
-        elif chunk not in self._pending:
-            self._counts.dropped += 1
+            self._pending.add((fingerprint, chunk_hash))
 
     async def run(self) -> None:
         """Flush until cancelled. Jitter keeps workers that started together from reporting together."""
@@ -44,4 +39,3 @@ class UsageReporter:
             except CatalogError:
                 return
             self._pending.difference_update(batch)
-            self._counts.sent += len(batch)

@@ -90,6 +90,7 @@ class ChunkCheckpointer:
         # The chunk being captured exists twice until it is encoded, so one chunk is set aside for the engine's copy.
         staging_bytes = settings.staging_bytes - max_encoded_bytes(layout, CHUNK_TOKENS)
         self._max_uploads = _max_uploads(settings.upload_concurrency, staging_bytes, layout)
+        self._uploads = 0
         self._upload_executor = background_executor(self._max_uploads, "upload")
         self._staging = Staging(staging_bytes, counts, can_spill=bool(tiers.local.tiers))
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
@@ -111,7 +112,7 @@ class ChunkCheckpointer:
 
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
-        self._counts.offered += 1
+        self._counts.enqueued += 1
         self._tracer.start(token_range)
         if self._closed:
             self._apply([Settlement(token_range, Outcome.CLOSED)])
@@ -125,7 +126,7 @@ class ChunkCheckpointer:
         hashes = [node.hash for node in plan(root(fingerprint, tenant_salt), tokens).nodes]
         for chunk_hash in self._queue.mark_reused(hashes):
             if (token_range := self._retryable.pop(chunk_hash, None)) is not None:
-                self._counts.reuse_retries += 1
+                self._counts.retries["reuse"] += 1
                 self.enqueue(token_range)
 
     def begin_drain(self) -> None:
@@ -152,7 +153,7 @@ class ChunkCheckpointer:
                 await self._wait_until_empty()
                 while retries:
                     for _ in range(min(len(retries), self._settings.max_pending)):
-                        self._counts.drain_retries += 1
+                        self._counts.retries["drain"] += 1
                         self.enqueue(retries.popleft())
                     await self._wait_until_empty()
         self._dropped_during_drain = None
@@ -187,13 +188,12 @@ class ChunkCheckpointer:
             try:
                 stored = await self._catalog.stored_groups([checkpoint.range for checkpoint in chain])
             except CatalogUnavailableError as error:
-                self._counts.catalog_failed += 1
+                self._counts.errors["catalog"] += 1
                 self._queue.retry(chain)
                 await retry.wait(error.retry_after_s)
                 continue
             except CatalogRefusedError:
                 # The lookup only saves work. Publishing will reveal a real problem.
-                self._counts.lookup_refused += len(chain)
                 stored = {}
             retry.reset()
             for checkpoint in chain:
@@ -298,7 +298,7 @@ class ChunkCheckpointer:
 
     def _start_uploads(self) -> float | None:
         """Start the uploads that the limits allow. If bandwidth is the limit, return the seconds until the next."""
-        while self._counts.uploading < self._max_uploads:
+        while self._uploads < self._max_uploads:
             now = time.monotonic()
             if delay_s := self._pacer.delay_s(now):
                 return delay_s
@@ -310,9 +310,13 @@ class ChunkCheckpointer:
             self._pacer.charge(checkpoint.size, now)
             # The oldest chunk of a backlog is about to time out. Without a new timeout, every upload would be wasted.
             checkpoint.stage, checkpoint.waiting_since = Stage.UPLOADING, now
-            self._counts.uploading += 1
+            self._add_uploads(1)
             self._spawn(self._upload(checkpoint, objects), f"upload {checkpoint.range.hash[:12]}")
         return None
+
+    def _add_uploads(self, change: int) -> None:
+        self._uploads += change
+        self._counts.uploading = self._uploads
 
     async def _upload(self, checkpoint: Checkpoint, objects: list[StagedObject] | None) -> None:
         retry = RetryDelay()
@@ -332,7 +336,7 @@ class ChunkCheckpointer:
                     if not self._uploads_failing:
                         log.warning("checkpoint upload failed; retrying", error=str(error))
                     self._uploads_failing = True
-                    self._counts.put_failed += 1
+                    self._counts.errors["store"] += 1
                     await retry.wait()
             if not checkpoint.settled:
                 checkpoint.on_ssd = tuple(staged.key for staged in objects if self._cache.is_on_ssd(staged.key))
@@ -340,7 +344,7 @@ class ChunkCheckpointer:
         except Exception as error:
             self._fail(checkpoint, error)
         finally:
-            self._counts.uploading -= 1
+            self._add_uploads(-1)
             self._release_staging(checkpoint.size)
 
     async def _read_spilled(self, checkpoint: Checkpoint) -> list[StagedObject] | None:
@@ -382,7 +386,7 @@ class ChunkCheckpointer:
             try:
                 await self._publish(batch)
             except CatalogUnavailableError as error:
-                self._counts.catalog_failed += 1
+                self._counts.errors["catalog"] += 1
                 self._queue.retry(batch)
                 await retry.wait(error.retry_after_s)
             else:
@@ -460,23 +464,14 @@ class ChunkCheckpointer:
         if settlements and settlements[0].outcome in _BACKFILL_AFTER:
             for settlement in settlements:
                 for token_range in self._engine.backfill(settlement.range):
-                    self._counts.backfilled += 1
+                    self._counts.retries["backfill"] += 1
                     self.enqueue(token_range)
         self._counts.pending = len(self._queue) + len(self._cache_only)
         self._changed.set()
 
     def _count(self, outcome: Outcome) -> None:
-        counts = self._counts
-        counts.durable += outcome.durable
-        counts.already_durable += outcome is Outcome.ALREADY_DURABLE
-        counts.dropped += not outcome.durable
-        counts.dropped_not_resident += outcome is Outcome.NOT_RESIDENT
-        counts.dropped_timeout += outcome is Outcome.TIMED_OUT
-        counts.dropped_evicted += outcome is Outcome.EVICTED
-        counts.dropped_failed += outcome is Outcome.FAILED
-        counts.dropped_refused += outcome in (Outcome.REFUSED, Outcome.MISSING_PARENT)
-        counts.dropped_orphans += outcome is Outcome.ORPHAN
-        counts.dropped_queue_full += outcome is Outcome.QUEUE_FULL
+        counts = self._counts.durable if outcome.durable else self._counts.dropped
+        counts[outcome.name.lower()] += 1
 
     def _track_for_retry(self, settlement: Settlement) -> None:
         chunk_hash, outcome = settlement.range.hash, settlement.outcome

@@ -96,7 +96,6 @@ class ObjectFetcher:
             self._counts.fetch_bytes = self._gate.used
         fetches = [self._joinable[request.id] for request in requests]
         for fetch in fetches:
-            self._counts.shared += fetch.users > 0
             fetch.users += 1
         return fetches
 
@@ -123,7 +122,6 @@ class ObjectFetcher:
         task = asyncio.create_task(self._read_and_cache(read), name=f"fetch {request.metadata.hash[:12]}")
         fetch = self._joinable[request.id] = SharedFetch(request, read, task)
         self._running.add(fetch)
-        self._counts.fetching = len(self._running)
         task.add_done_callback(partial(self._on_done, fetch))
 
     async def _read_and_cache(self, read: HedgedRead) -> FetchResult:
@@ -138,15 +136,10 @@ class ObjectFetcher:
 
     def _on_done(self, fetch: SharedFetch, task: asyncio.Task[FetchResult]) -> None:
         self._running.remove(fetch)
-        self._counts.fetching = len(self._running)
-        result = _result_or_none(task)
-        if not isinstance(result, FetchedObject):
+        if not isinstance(_result_or_none(task), FetchedObject):
             self._stop_sharing(fetch)  # The next restore should try again.
         if not fetch.users:
             self._free(fetch)
-        elif isinstance(result, FetchFailure):
-            self._counts.gone += result.reason is RestoreEnd.GONE
-            self._counts.unavailable += result.reason is RestoreEnd.UNAVAILABLE
 
     def _stop_sharing(self, fetch: SharedFetch) -> None:
         if self._joinable.get(fetch.request.id) is fetch:

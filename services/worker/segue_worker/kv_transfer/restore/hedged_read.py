@@ -71,6 +71,7 @@ class ReadPool:
         self.settings = settings
         self.counts = counts
         self.hedge_delays = {kind: HedgeDelay(settings.min_hedge_delay_ms) for kind in TierKind}
+        self._hedge_slots_in_use = 0
         self._cooldown_until: dict[str, float] = {}
         # Stalled remote reads can occupy all their threads, so local reads and hedges each have their own.
         self._local_executor = ThreadPoolExecutor(settings.read_threads, thread_name_prefix="read-local")
@@ -92,7 +93,12 @@ class ReadPool:
         return future
 
     def can_hedge(self) -> bool:
-        return self.counts.hedging < self.settings.max_hedges
+        return self._hedge_slots_in_use < self.settings.max_hedges
+
+    def take_hedge_slots(self, count: int) -> None:
+        """Count more reads against the hedge limit, or fewer if `count` is negative."""
+        self._hedge_slots_in_use += count
+        self.counts.hedging = self._hedge_slots_in_use
 
     def in_cooldown(self, source: Source) -> bool:
         return time.monotonic() < self._cooldown_until.get(_source_name(source), 0.0)
@@ -162,7 +168,6 @@ class HedgedRead:
             candidate = self._untried.popleft()
             source = candidate.source
             if self._pool.in_cooldown(source):
-                self._counts.source_cooldowns += 1
                 self._record_failure(RestoreEnd.UNAVAILABLE, source, "skipped after a recent failure")
                 continue
             now = time.monotonic()
@@ -198,9 +203,9 @@ class HedgedRead:
                 continue
             if fetched is None and not self._cancelled:
                 fetched = FetchedObject(verified, attempt.candidate.expected.key, attempt.candidate.source.kind)
-                self._record_win(attempt)
+                self._cool_down_overtaken(attempt)
             else:
-                self._discard(attempt, future)
+                verified.release()
         self._hold_hedge_slots(max(0, len(self._attempts) - 1))
         return fetched
 
@@ -224,8 +229,7 @@ class HedgedRead:
             self._pool.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
         return verified
 
-    def _record_win(self, winner: _Attempt) -> None:
-        self._counts.hedges_won += winner.is_hedge
+    def _cool_down_overtaken(self, winner: _Attempt) -> None:
         for attempt in self._attempts.values():
             if attempt.started < winner.started:
                 self._pool.start_cooldown(attempt.candidate.source)
@@ -250,18 +254,14 @@ class HedgedRead:
             future.add_done_callback(self._on_abandoned_attempt_done)
 
     def _on_abandoned_attempt_done(self, future: asyncio.Future[VerifiedObject]) -> None:
-        self._discard(self._attempts.pop(future), future)
-        self._hold_hedge_slots(len(self._attempts))
-
-    def _discard(self, attempt: _Attempt, future: asyncio.Future[VerifiedObject]) -> None:
-        self._counts.cancelled_reads += 1
-        self._counts.cancelled_bytes += attempt.transfer.received_bytes
+        del self._attempts[future]
         if not future.cancelled() and future.exception() is None:
             future.result().release()
+        self._hold_hedge_slots(len(self._attempts))
 
     def _hold_hedge_slots(self, count: int) -> None:
         """Set this read's share of the worker-wide hedge limit."""
-        self._counts.hedging += count - self._hedge_slots
+        self._pool.take_hedge_slots(count - self._hedge_slots)
         self._hedge_slots = count
 
 

@@ -29,6 +29,11 @@ from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFai
 from segue_worker.kv_transfer.settings import RestoreSettings
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
+_SKIPPED = "prefill is predicted to be faster"
+_TOO_SLOW = "the restore fell behind prefill"
+# The caller treats both as unavailable storage, but an operator must be able to tell them from an outage.
+_OUTCOME_LABELS = {_SKIPPED: "skipped", _TOO_SLOW: "too_slow"}
+
 
 class ChunkRestorer:
     """The `Restorer` for real tiers. It runs any number of plans concurrently."""
@@ -51,6 +56,7 @@ class ChunkRestorer:
         self._counts = counts
         self._fetcher = ObjectFetcher(tiers, settings, counts)
         self._closing = asyncio.Event()
+        self._active = 0
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -58,20 +64,17 @@ class ChunkRestorer:
         self, plan: RestorePlan, on_loaded: Callable[[LoadedChunk], None], stop: asyncio.Event
     ) -> RestoreOutcome:
         """Run a plan and return how far it got. `base.Restorer` states the guarantees."""
-        self._counts.active += 1
+        self._active += 1
         self._idle.clear()
         try:
             with telemetry.span("worker.restore.attempt", {"segue.chunks": len(plan.chunks)}) as span:
                 outcome = await self._run(plan, on_loaded, stop)
                 span.set_attributes({"segue.restore.end": outcome.end.value, "segue.boundary": outcome.boundary})
         finally:
-            self._counts.active -= 1
-            if not self._counts.active:
+            self._active -= 1
+            if not self._active:
                 self._idle.set()
-        if outcome.end is RestoreEnd.DONE:
-            self._counts.done += 1
-        else:
-            self._counts.partial += 1
+        self._counts.attempts[_OUTCOME_LABELS.get(outcome.detail, outcome.end.name.lower())] += 1
         return outcome
 
     async def aclose(self) -> None:
@@ -88,8 +91,7 @@ class ChunkRestorer:
         predicted_ms = self._fetcher.predict_ms(request for chunk_requests in requests for request in chunk_requests)
         budget = RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings)
         if not budget.allows():
-            self._counts.skipped += 1
-            return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, "prefill is predicted to be faster")
+            return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
 
         position = plan.start
         resumable = resumable_positions(plan, self._layout)
@@ -103,8 +105,7 @@ class ChunkRestorer:
                         None if limit_ms is None else (limit_ms - elapsed_ms) / 1e3
                     )
                 except TimeoutError:
-                    self._counts.too_slow += 1
-                    return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, "the restore fell behind prefill")
+                    return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, _TOO_SLOW)
                 if isinstance(objects, FetchFailure):
                     return RestoreOutcome(objects.reason, position, objects.detail)
                 loaded = await self._load(plan, chunk, objects)
@@ -124,9 +125,8 @@ class ChunkRestorer:
         views = [fetched.verified.view for fetched in objects]
         await self._engine.load(plan.assignment, chunk, views)
         self._usage.record(plan.fingerprint, chunk.entry.chunk.hash)
-        self._counts.chunks += 1
         for fetched in objects:
-            self._counts.add_restored_bytes(fetched.kind, fetched.verified.view.data.nbytes)
+            self._counts.bytes[fetched.kind.value] += fetched.verified.view.data.nbytes
         slowest = max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
         return LoadedChunk(chunk.entry.chunk.end, slowest, sum(view.data.nbytes for view in views))
 

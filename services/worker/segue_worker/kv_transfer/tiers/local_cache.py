@@ -121,17 +121,15 @@ class LocalCache:
         Returns:
             Whether the object is now on SSD. If so, the caller reports the replica once the catalog knows the chunk.
         """
-        with suppress(TierError):  # The RAM tier counts its own refusals.
-            if self.ram is not None and self.ram.adopt(key, data, verified=True).created:
-                self.counts.ram_writes += 1
+        with suppress(TierError):  # The tiers count their own errors.
+            if self.ram is not None:
+                self.ram.adopt(key, data, verified=True)
         if self.ssd is None:
             return False
         try:
-            stored = self.ssd.put(key, [data], timeout_s=_IO_TIMEOUT_S)
+            self.ssd.put(key, [data], timeout_s=_IO_TIMEOUT_S)
         except TierError:
-            self.counts.ssd_write_failures += 1
             return False
-        self.counts.ssd_writes += stored.created
         return True
 
     def read_verified(
@@ -206,10 +204,9 @@ class LocalCache:
     def _copy_to_ram(self, key: ObjectKey, ssd: SsdTier, ram: RamTier) -> None:
         buffer = ssd.get(key, 0, timeout_s=_IO_TIMEOUT_S)
         try:
-            stored = ram.put(key, [buffer.data], timeout_s=_IO_TIMEOUT_S)
+            ram.put(key, [buffer.data], timeout_s=_IO_TIMEOUT_S)
         finally:
             buffer.release()
-        self.counts.ram_writes += stored.created
 
     # --- Advertising the contents ---
 

@@ -32,6 +32,7 @@ class PeerServer:
         self.counts = counts
         self._tiers = tiers
         self._max_streams = max_streams
+        self._streams = 0
         self._executor = ThreadPoolExecutor(_THREADS, thread_name_prefix="peer-server")
 
     async def stream(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
@@ -41,34 +42,24 @@ class PeerServer:
             KeyError: If the object is not cached here.
             StreamLimitError: If too many objects are being sent.
         """
-        if self.counts.streams >= self._max_streams:
-            self.counts.refused += 1
+        if self._streams >= self._max_streams:
             raise StreamLimitError(f"this worker is already sending {self._max_streams} objects to peers")
-        self.counts.streams += 1
+        self._add_streams(1)
         try:
             async with aclosing(self._read_pieces(request)) as pieces:
                 async for piece in pieces:
-                    size = len(piece.data)
-                    self.counts.piece_bytes += size
-                    try:
-                        yield piece
-                    finally:
-                        self.counts.piece_bytes -= size
-                    self.counts.served_bytes += size
-        except KeyError:
-            self.counts.missing += 1
-            raise
-        except BaseException:
-            self.counts.aborted += 1
-            raise
-        else:
-            self.counts.served += 1
+                    yield piece
+                    self.counts.served_bytes += len(piece.data)
         finally:
-            self.counts.streams -= 1
+            self._add_streams(-1)
 
     async def aclose(self) -> None:
         """Wait for the pieces that are being copied."""
         await asyncio.to_thread(self._executor.shutdown)
+
+    def _add_streams(self, change: int) -> None:
+        self._streams += change
+        self.counts.streams = self._streams
 
     async def _read_pieces(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
         loop = asyncio.get_running_loop()

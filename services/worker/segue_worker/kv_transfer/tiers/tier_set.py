@@ -4,9 +4,8 @@ To add a tier:
 
 1. Implement it in `segue.chunks.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
 2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
-   an entry in `_REMOTE_PENALTY`.
-3. Add its `bytes_<kind>` counter to `metrics.RestoreCounts`. Restores then read, verify and hedge it like any other.
-4. If it is a cache, fill it in `LocalCache.store`, which receives every checkpointed or downloaded object.
+   an entry in `_REMOTE_PENALTY`. Restores then read, verify and hedge it like any other.
+3. If it is a cache, fill it in `LocalCache.store`, which receives every checkpointed or downloaded object.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ import grpc
 from segue.chunks.cost import CostMeter
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.base import ExpectedObject, Source, TierKind
+from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.chunks.tiers.peer import PeerClient
 from segue.continuation.layout import LayerGroup, Layout
@@ -133,10 +133,12 @@ class TierSet:
 
     def export(self, metrics: Metrics) -> None:
         """Register each tier's metrics."""
-        for tier in self.local.tiers:
-            metrics.export(tier.kind.value, tier.counts)
-        metrics.export("peers", self.peers.client.counts)
-        metrics.export("store", self.store.counts)
+        counts = {tier.kind: tier.counts for tier in self.local.tiers}
+        counts |= {TierKind.PEER: self.peers.client.counts, TierKind.OBJECT: self.store.counts}
+        metrics.export_each("tier", TierCounts, lambda: [((kind.value,), counts[kind]) for kind in counts], ("tier",))
+        metrics.export_each(
+            "tier", Occupancy, lambda: [((tier.kind.value,), tier.occupancy()) for tier in self.local.tiers], ("tier",)
+        )
 
     async def aclose(self) -> None:
         """Finish queued cache writes and close all tiers."""

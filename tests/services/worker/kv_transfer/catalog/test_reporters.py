@@ -1,14 +1,14 @@
 """The catalog learns which objects are on a worker's SSD and which chunks were restored."""
 
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2
 from segue_catalog.etcd.transaction import Delete
 from segue_worker.kv_transfer.catalog import replicas, usage
 from segue_worker.kv_transfer.catalog.client import CatalogRefusedError, CatalogUnavailableError
-from segue_worker.kv_transfer.metrics import ReplicaCounts, UsageCounts
+from segue_worker.kv_transfer.metrics import ReplicaCounts
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, until_equal
@@ -47,7 +47,7 @@ async def test_a_replica_stays_ready_while_another_computation_of_it_is_on_ssd(s
     key = worker.ssd.objects()[0]
     worker.ssd.put(replace(key, content_id="ab" * 32), [memoryview(b"other bytes")], timeout_s=TIMEOUT_S)
     worker.ssd.remove(key, timeout_s=TIMEOUT_S)
-    await until(lambda: worker.counts.replicas.sent == 1)
+    await until(lambda: worker.counts.replicas.updates["recorded"] == 1)
     assert "ab" * 32 in {replica.content_id for entry in await worker.lookup() for replica in entry.replicas}
 
 
@@ -59,8 +59,8 @@ async def test_files_of_an_unknown_chunk_are_recorded_only_once_it_is_published(
 
     restarted = await start_worker()
     counts = restarted.counts.replicas
-    await until(lambda: counts.sent + counts.unknown + counts.dropped == 4)
-    assert counts == ReplicaCounts(sent=2, unknown=2)
+    await until(lambda: sum(counts.updates.values()) == 4)
+    assert (counts.waiting, counts.updates) == (0, {"recorded": 2, "unknown_chunk": 2, "dropped": 0})
     await restarted.register()
     await restarted.save(PROMPT[:512])
     await until_equal(restarted.replica_counts, [2, 2])
@@ -91,26 +91,29 @@ async def test_replica_updates_are_dropped_on_overflow_and_refusal(monkeypatch):
     reporter = replicas.ReplicaReporter(client, counts)
     for key in KEYS:
         reporter.report("volume", key, chunks_pb2.REPLICA_STATE_READY)
-    assert counts == ReplicaCounts(waiting=2, dropped=1)
+    assert (counts.waiting, counts.updates["dropped"]) == (2, 1)
     assert await reporter.flush()
-    assert counts == ReplicaCounts(dropped=3)
+    assert (counts.waiting, counts.updates) == (0, {"recorded": 0, "unknown_chunk": 0, "dropped": 3})
 
 
 async def test_restored_chunks_are_reported_as_used(start_worker, stored):
     worker = await start_worker()
     await worker.restore(stored)
-    await worker.storage.usage.flush()
-    assert worker.counts.chunk_uses.sent == len(stored)
+    client = worker.storage.usage._catalog
+    with patch.object(client, "record_use", wraps=client.record_use) as record_use:
+        for _ in range(2):  # A second call would mean that the catalog had not accepted the first.
+            await worker.storage.usage.flush()
+    (call,) = record_use.call_args_list
+    assert {chunk_hash for _, chunk_hash in call.args[0]} == {entry.chunk.hash for entry in stored}
 
 
 async def test_chunk_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):
     monkeypatch.setattr(usage, "_MAX_PENDING", 2)
-    client, counts = AsyncMock(), UsageCounts()
+    client = AsyncMock()
     client.record_use.side_effect = [UNAVAILABLE, None]
-    reporter = usage.UsageReporter(client, counts)
+    reporter = usage.UsageReporter(client)
     for chunk_hash in "abac":
         reporter.record("model", chunk_hash)
-    await reporter.flush()
-    assert counts == UsageCounts(sent=0, dropped=1)
-    await reporter.flush()
-    assert counts == UsageCounts(sent=2, dropped=1)
+    for _ in range(3):
+        await reporter.flush()
+    assert [set(call.args[0]) for call in client.record_use.call_args_list] == [{("model", "a"), ("model", "b")}] * 2

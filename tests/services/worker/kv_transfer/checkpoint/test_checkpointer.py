@@ -29,10 +29,9 @@ async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_work
     origin, worker = await start_worker("origin"), await start_worker()
     await origin.save(tokens)
     entries = await worker.save(tokens)
-    assert (origin.store.counts.puts, worker.store.counts.puts) == (2 * len(entries), 0)
-    assert worker.counts.checkpoint.already_durable == len(entries)
-    assert origin.counts.checkpoint.lookup_refused == worker.counts.checkpoint.lookup_refused == 0
-    await until(lambda: worker.ssd.counts.files == 2 * len(entries))
+    assert (origin.store.counts.transfers["write"], worker.store.counts.transfers["write"]) == (2 * len(entries), 0)
+    assert worker.counts.checkpoint.durable["already_durable"] == len(entries)
+    await until(lambda: len(worker.ssd.objects()) == 2 * len(entries))
     assert set(await worker.restore(entries, "worker", tokens)) == {Tier.SSD}
 
 
@@ -51,7 +50,7 @@ async def test_a_prefix_shared_by_two_requests_is_captured_and_uploaded_once(sta
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges))
     assert list(worker.engine.captures.values()) == [1] * 4
-    assert worker.store.counts.puts == 2 * 4
+    assert worker.store.counts.transfers["write"] == 2 * 4
 
 
 async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, model):
@@ -62,7 +61,7 @@ async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, mo
         worker.enqueue(ranges)
         assert await worker.drain() == 0
         (entry,) = await worker.lookup()
-        assert len(entry.chunk.receipts) == worker.store.counts.puts == receipts
+        assert len(entry.chunk.receipts) == worker.store.counts.transfers["write"] == receipts
 
 
 # --- Limits ---
@@ -115,7 +114,7 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     del worker.engine.resident[ranges[1].hash]
     assert await worker.drain() == 4
     assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
-    assert (worker.counts.checkpoint.dropped_not_resident, worker.counts.checkpoint.dropped_orphans) == (1, 3)
+    assert (worker.counts.checkpoint.dropped["not_resident"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
     assert len(await worker.lookup()) == 1
     await worker.save()
 
@@ -124,7 +123,7 @@ async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy, c
     worker = await start_worker(s3_proxy=s3_proxy)
     break_link(s3_proxy, "refuse")
     ranges = worker.prefill()
-    await until(lambda: worker.counts.checkpoint.put_failed >= 2)
+    await until(lambda: worker.counts.checkpoint.errors["store"] >= 2)
     assert not worker.engine.settled and not await worker.lookup()
     assert len(worker.files()) >= 2
     (warning,) = (record for record in caplog.records if "upload failed" in record.getMessage())
@@ -139,7 +138,7 @@ async def test_catalog_calls_are_retried_during_an_outage(start_worker, catalog,
     worker = await start_worker(catalog=proxy.address, catalog_timeout_s=2.0)
     break_link(proxy, "refuse")
     ranges = worker.prefill()
-    await until(lambda: worker.counts.checkpoint.catalog_failed)
+    await until(lambda: worker.counts.checkpoint.errors["catalog"])
     assert not worker.engine.settled
     proxy.heal()
     assert await worker.drain() == 0
@@ -149,17 +148,18 @@ async def test_catalog_calls_are_retried_during_an_outage(start_worker, catalog,
 async def test_checkpoints_wait_until_the_model_is_registered(start_worker):
     worker = await start_worker(model=Model())
     ranges = worker.prefill()
-    await until(lambda: worker.counts.checkpoint.catalog_failed)
+    await until(lambda: worker.counts.checkpoint.errors["catalog"])
     await worker.register()
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges))
 
 
 async def test_a_refused_lookup_does_not_prevent_the_upload(start_worker, monkeypatch):
-    monkeypatch.setattr(CatalogClient, "stored_groups", AsyncMock(side_effect=CatalogRefusedError("refused", "")))
+    lookup = AsyncMock(side_effect=CatalogRefusedError("refused", ""))
+    monkeypatch.setattr(CatalogClient, "stored_groups", lookup)
     worker = await start_worker()
     await worker.save()
-    assert worker.counts.checkpoint.lookup_refused == 5
+    assert sum(len(call.args[0]) for call in lookup.call_args_list) == 5
 
 
 async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker, model):
@@ -170,11 +170,11 @@ async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker,
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         valid = worker.prefill(PROMPT[:512])
         worker.enqueue(parentless)
-        await until(lambda: worker.store.counts.puts == 8 and worker.counts.checkpoint.staged_bytes == 0)
+        await until(lambda: worker.store.counts.transfers["write"] == 8 and worker.counts.checkpoint.staged_bytes == 0)
     valid += worker.prefill(PROMPT[:256])
     assert await worker.drain() == 2
     assert worker.engine.outcomes(valid + parentless) == [True, True, True, False, False]
-    assert worker.counts.checkpoint.dropped_refused == 1
+    assert worker.counts.checkpoint.dropped["missing_parent"] == 1
 
 
 async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
@@ -183,7 +183,7 @@ async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
     ranges = worker.prefill()
     assert await worker.drain() == 5
     assert not any(worker.engine.outcomes(ranges))
-    assert worker.counts.checkpoint.dropped_timeout >= 1
+    assert worker.counts.checkpoint.dropped["timed_out"] >= 1
     await until(lambda: worker.counts.checkpoint.staged_bytes == 0)
 
 
@@ -219,7 +219,7 @@ async def test_a_drain_uploads_dropped_chunks_from_a_local_tier_once(start_worke
     await drop_during_outage(origin)
     for _ in range(2):
         assert await origin.drain() == 0
-        assert origin.counts.checkpoint.drain_retries == 5
+        assert origin.counts.checkpoint.retries["drain"] == 5
     assert await worker.restore(await worker.lookup()) == [Tier.OBJECT] * 5
 
 
@@ -230,7 +230,7 @@ async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):
     path.write_bytes(corrupt(path.read_bytes()))
     assert await worker.drain() == 3
     assert len(await worker.lookup()) == 2
-    assert worker.ssd.counts.quarantined == 1
+    assert worker.ssd.counts.errors["corrupt"] == 1
 
 
 # --- Tracing ---

@@ -80,7 +80,7 @@ async def wait_idle(worker) -> None:
     """Wait for all checkpoints to end. Unlike a drain, this retries nothing."""
     counts = worker.counts.checkpoint
     await until(lambda: counts.pending == counts.staged_bytes == 0)
-    assert counts.offered == counts.durable + counts.dropped
+    assert counts.enqueued == sum(counts.durable.values()) + sum(counts.dropped.values())
 
 
 async def assert_durable(worker, bucket, tokens) -> None:
@@ -113,8 +113,8 @@ async def test_three_times_the_kv_cache_is_served_while_s3_is_stalled(start, buc
             pages = worker.engine.stats().largest_group
             assert pages.free + pages.evictable == PAGES
         # Eight prompts of four chunks were evicted, and one chunk had reached staging.
-        await until(lambda: counts.dropped_evicted == 31)
-        assert (counts.durable, counts.dropped) == (0, 31)
+        await until(lambda: counts.dropped["evicted"] == 31)
+        assert (sum(counts.durable.values()), sum(counts.dropped.values())) == (0, 31)
     await wait_idle(worker)
     assert [len(await worker.lookup(prompt)) for prompt in prompts] == [1] + [0] * 7 + [4] * 4
     await serve(worker, prompts[1])
@@ -130,7 +130,7 @@ async def test_a_branch_checkpoints_the_prefix_of_an_evicted_sequence(start, buc
         await serve(worker, random_tokens(1_536, seed=3))
         await serve(worker, random_tokens(1_536, seed=4))
     await assert_durable(worker, bucket, branch)
-    assert (worker.counts.checkpoint.dropped_evicted, worker.counts.checkpoint.backfilled) == (6, 3)
+    assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.retries["backfill"]) == (6, 3)
 
 
 async def test_chunks_that_timed_out_are_checkpointed_with_the_next_turn(start, bucket):
@@ -140,7 +140,7 @@ async def test_chunks_that_timed_out_are_checkpointed_with_the_next_turn(start, 
         await serve(worker, CHAT[:600])
         await until(uploading.is_set)
         worker.checkpointer.expire(math.inf)
-    assert (counts.dropped, counts.dropped_timeout, counts.backfilled) == (3, 1, 0)
+    assert (sum(counts.dropped.values()), counts.dropped["timed_out"], counts.retries["backfill"]) == (3, 1, 0)
     assert await serve(worker, CHAT) == 600
     await assert_durable(worker, bucket, CHAT)
 
@@ -153,7 +153,7 @@ async def test_a_dropped_prompt_is_stored_when_it_is_repeated_without_computing_
         worker.checkpointer.expire(math.inf)
     assert await serve(worker, CHAT[:520]) >= 512
     await assert_durable(worker, bucket, CHAT[:520])
-    assert worker.counts.checkpoint.reuse_retries == 2
+    assert worker.counts.checkpoint.retries["reuse"] == 2
 
 
 @pytest.mark.parametrize("repair", [False, True])
@@ -171,7 +171,7 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
         assert not await worker.lookup(CHAT)
     assert await serve(worker, CHAT) == 1_000
     assert await worker.drain() == 0
-    assert (counts.dropped_refused, counts.backfilled, counts.drain_retries) == (1, 7, 0)
+    assert (counts.dropped["missing_parent"], counts.retries["backfill"], counts.retries["drain"]) == (1, 7, 0)
     await assert_durable(worker, bucket, CHAT)
 
 
@@ -186,7 +186,7 @@ async def test_recomputing_replaces_only_the_lost_objects(start, bucket, fill_va
 
     await serve(second, tokens)
     await assert_durable(second, bucket, tokens)
-    assert second.store.counts.puts == len(LAYOUT.groups)
+    assert second.store.counts.transfers["write"] == len(LAYOUT.groups)
     after = await second.lookup(tokens)
     assert [old == new for old, new in zip(before, after, strict=True)] == [True, fill_value == 0, True]
 
@@ -202,7 +202,7 @@ async def test_checkpointing_continues_after_an_unexpected_error(start, bucket, 
     with patch.object(*targets[step], side_effect=RuntimeError("out of memory")):
         await serve(worker, CHAT[:256])
         await wait_idle(worker)
-    assert worker.counts.checkpoint.dropped_failed == 2, "one attempt and one retry"
+    assert worker.counts.checkpoint.dropped["failed"] == 2, "one attempt and one retry"
     assert await serve(worker, CHAT[:600]) == 256
     await assert_durable(worker, bucket, CHAT[:600])
 
@@ -215,6 +215,6 @@ async def test_a_chunk_orphaned_during_its_capture_is_not_uploaded(start):
         await until(capturing.is_set)
         captured_bytes = counts.captured_bytes
         worker.checkpointer.expire(math.inf)
-        assert counts.dropped_orphans == 1
+        assert counts.dropped["orphan"] == 1
     await wait_idle(worker)
     assert counts.captured_bytes == captured_bytes

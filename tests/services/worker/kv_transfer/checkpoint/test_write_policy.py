@@ -57,7 +57,7 @@ async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monk
     all_running = threading.Barrier(concurrency, timeout=TIMEOUT_S)
     with sampled(worker.store, "put", all_running.wait):
         entries = await worker.save(tokens)
-    assert worker.store.counts.written_bytes >> 20 == layers * concurrency
+    assert worker.store.counts.transferred_bytes["write"] >> 20 == layers * concurrency
     with sampled(worker.store, "get", all_running.wait):
         assert await worker.restore(entries, tokens=tokens) == [Tier.OBJECT] * concurrency
 
@@ -67,7 +67,7 @@ async def test_chunks_that_overtake_their_parent_are_published_after_it(start_wo
     first = model.ranges(tokens)[0].hash
     with stalled(worker.store, "put", when=lambda key, _: key.hash == first):
         ranges = worker.prefill(tokens)
-        await until(lambda: worker.store.counts.puts == 2 * 11)
+        await until(lambda: worker.store.counts.transfers["write"] == 2 * 11)
         assert not worker.engine.settled
     assert await worker.drain() == 0
     assert published(worker) == ranges
@@ -130,7 +130,7 @@ async def test_uploads_keep_to_the_bandwidth_limit(start_worker):
     )
     started = time.monotonic()
     worker.prefill(random_tokens(1_024))
-    await until(lambda: worker.counts.checkpoint.durable == 4)
+    await until(lambda: worker.counts.checkpoint.durable["published"] == 4)
     assert time.monotonic() - started > 0.5, "the last chunk waits for three others of 0.2 MB"
 
 
@@ -138,14 +138,14 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
     worker = await start_worker(checkpoint=replace(ONE_UPLOAD, upload_bytes_per_s=1, max_pending=5))
     counts = worker.counts.checkpoint
     worker.prefill(random_tokens(256, seed=1))
-    await until(lambda: counts.durable == 1)
+    await until(lambda: counts.durable["published"] == 1)
     worker.prefill()
     await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in worker.checkpointer._queue.pending()))
     worker.prefill(random_tokens(768))
     await until(lambda: len(worker.ssd.objects()) == 2 * 9)
-    assert (counts.durable, counts.dropped_queue_full) == (1, 3)
+    assert (counts.durable["published"], counts.dropped["queue_full"]) == (1, 3)
     assert await worker.drain() == 0
-    assert (counts.durable, counts.staged_bytes) == (9, 0)
+    assert (counts.durable["published"], counts.staged_bytes) == (9, 0)
 
 
 def test_the_pacer_keeps_its_rate_despite_late_timers_and_saves_no_idle_time():

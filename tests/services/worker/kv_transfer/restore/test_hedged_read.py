@@ -81,7 +81,7 @@ async def read_and_close(pool, sources):
         result.verified.release()
     await pool.aclose()
     assert all(buffer.released for source in sources for buffer in source.buffers)
-    assert pool.counts.hedging == 0 and pool.counts.hedges_won <= pool.counts.hedged
+    assert pool.counts.hedging == 0
     return result
 
 
@@ -115,12 +115,13 @@ def test_a_reachable_good_source_always_wins(script, max_hedges):
         assert result.reason is (RestoreEnd.UNAVAILABLE if times_out or "failed" in behaviours else RestoreEnd.GONE)
 
 
-@pytest.mark.parametrize(("behaviour", "wasted_bytes"), [("stalled", 0), ("late", len(DATA))])
-async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behaviour, wasted_bytes):
+@pytest.mark.parametrize(("behaviour", "wasted_buffers"), [("stalled", 0), ("late", 1)])
+async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behaviour, wasted_buffers):
     slow, fast = FakeSource(TierKind.PEER, behaviour), FakeSource(TierKind.OBJECT, "good")
     pool = make_pool(max_hedges=1)
     assert (await read_and_close(pool, [slow, fast])).kind is TierKind.OBJECT
-    assert pool.counts == RestoreCounts(hedged=1, hedges_won=1, cancelled_reads=1, cancelled_bytes=wasted_bytes)
+    assert pool.counts == RestoreCounts(hedged=1)
+    assert (slow.reads, len(slow.buffers)) == (1, wasted_buffers)
     assert pool.in_cooldown(slow) and not pool.in_cooldown(fast)
 
 

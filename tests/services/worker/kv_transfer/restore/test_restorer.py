@@ -44,7 +44,7 @@ async def test_a_corrupt_ssd_file_is_replaced_from_s3(start_worker, corruption):
 
     worker = await start_worker("origin")
     assert await worker.restore(entries) == [Tier.SSD, Tier.SSD, Tier.SSD, Tier.OBJECT, Tier.SSD]
-    assert worker.counts.restore.corrupt == worker.ssd.counts.quarantined == 2
+    assert worker.counts.restore.corrupt == worker.ssd.counts.errors["corrupt"] == 2
     await until(lambda: len(worker.files(entries[3].chunk.hash)) == 2)
 
 
@@ -64,7 +64,7 @@ async def test_a_missing_object_ends_the_restore_before_its_chunk(start_worker, 
         bucket.delete(receipt.key)
     worker = await start_worker()
     assert await worker.try_restore(stored) == (RestoreEnd.GONE, 256)
-    assert worker.counts.restore.gone == 1
+    assert worker.counts.restore.attempts["gone"] == 1
 
 
 @pytest.mark.parametrize("change", [{"hash": "not a hash"}, {"receipts": ()}])
@@ -93,7 +93,7 @@ async def test_an_unexpected_error_reaches_the_caller(start_worker, stored, targ
 async def test_concurrent_restores_fetch_each_object_once(start_worker, stored):
     worker = await start_worker()
     assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(6))) == [COMPLETE] * 6
-    assert (worker.store.counts.gets, worker.counts.restore.shared) == (RESTORED_OBJECTS, 5 * RESTORED_OBJECTS)
+    assert (worker.store.counts.transfers["read"], worker.counts.restore.attempts["done"]) == (RESTORED_OBJECTS, 6)
     assert worker.counts.restore.fetch_bytes == 0
 
 
@@ -145,11 +145,12 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
     # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
     while not pool.in_cooldown(worker.store):
         assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
-    await until(lambda: worker.counts.restore.fetching == worker.counts.restore.hedging == 0)
+    await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == 0)
 
     with patch.object(worker.store, "get", side_effect=AssertionError("read during the cooldown")):
-        assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
-    assert worker.counts.restore.source_cooldowns > 0
+        outcome, _ = await worker.run(worker.plan(stored))
+    assert (outcome.end, outcome.boundary) == (RestoreEnd.UNAVAILABLE, 0)
+    assert "skipped after a recent failure" in outcome.detail
 
     s3_proxy.heal()
     s3_proxy.reset()
@@ -164,14 +165,14 @@ async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker,
     worker = await start_worker(s3_proxy=s3_proxy, prefill_ms_per_token=2.0)
     break_link(s3_proxy, fault)
     assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
-    assert worker.counts.restore.too_slow == 1 or fault in ("refuse", "cut")
+    assert worker.counts.restore.attempts["too_slow"] == 1 or fault in ("refuse", "cut")
 
 
 async def test_time_spent_on_earlier_plans_counts_against_the_slack(start_worker, stored):
     worker = await start_worker(prefill_ms_per_token=2.0, restore=replace(RESTORE, slack_ms=600_000))
     with stalled(worker.store, "get"):
         outcome, _ = await worker.run(replace(worker.plan(stored), spent_ms=600_000))
-    assert (outcome.end, worker.counts.restore.too_slow) == (RestoreEnd.UNAVAILABLE, 1)
+    assert (outcome.end, worker.counts.restore.attempts["too_slow"]) == (RestoreEnd.UNAVAILABLE, 1)
     await worker.restore(stored)
 
 
@@ -180,14 +181,14 @@ async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_wor
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=no_slack)
     fix_latency(worker.store.meter, 600_000.0)
     await worker.restore(stored)
-    assert worker.store.counts.gets == RESTORED_OBJECTS
+    assert worker.store.counts.transfers["read"] == RESTORED_OBJECTS
 
 
 async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(start_worker, stored):
     worker = await start_worker(prefill_ms_per_token=0.01)
     fix_latency(worker.store.meter, 5_000.0)
     assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
-    assert (worker.counts.restore.skipped, worker.store.counts.gets) == (1, 0)
+    assert (worker.counts.restore.attempts["skipped"], worker.store.counts.transfers["read"]) == (1, 0)
 
 
 # --- Stopping ---
@@ -229,7 +230,7 @@ async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_w
     for _ in range(3):
         restore.cancel()
         await asyncio.sleep(0.01)
-        assert not restore.done() and worker.ssd.counts.leases > 0
+        assert not restore.done() and worker.ssd.occupancy().leases > 0
     resume.set()
     with pytest.raises(asyncio.CancelledError):
         await restore
@@ -257,5 +258,5 @@ async def test_cancellation_at_any_moment_leaks_nothing(start_worker, stored):
         await asyncio.wait([restore])
         assert restore.cancelled() == was_running
     counts = worker.counts.restore
-    await until(lambda: counts.fetch_bytes == counts.fetching == counts.active == counts.waiting == 0)
+    await until(lambda: counts.fetch_bytes == worker.storage.restorer._active == counts.waiting == 0)
     await worker.restore(stored)

@@ -72,7 +72,7 @@ async def run_job(job: dict[str, Any]) -> None:
             # A restore skips the objects before its sliding window, so it takes one for each boundary to read them all.
             for count in range(1, len(entries) + 1):
                 await worker.run(worker.plan(entries[:count], TOKENS))
-            await until(lambda: worker.ssd.counts.files == OBJECTS)
+            await until(lambda: len(worker.ssd.objects()) == OBJECTS)
             if job["crash"]:
                 await asyncio.sleep(TIMEOUT_S)  # Closing could cancel the call after which the crash is due.
 

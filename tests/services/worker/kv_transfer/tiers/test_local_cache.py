@@ -24,16 +24,21 @@ async def test_checkpointed_chunks_are_advertised_and_restored_from_ram(start_wo
     advertised = worker.storage.ram_journal.since(None).added
     assert advertised == {entry.chunk.hash: RamChunk(entry.chunk.end, model.fingerprint, ()) for entry in entries}
     _, loaded = await worker.run(worker.plan(entries))
-    assert worker.counts.restore.bytes_ram == sum(chunk.bytes for chunk in loaded) > 0
+    assert worker.counts.restore.bytes["ram"] == sum(chunk.bytes for chunk in loaded) > 0
     assert set(await worker.restore(entries)) == {Tier.RAM}
-    assert worker.store.counts.gets == worker.ssd.counts.read_bytes == worker.counts.restore.bytes_ssd == 0
+    assert (
+        worker.store.counts.transfers["read"]
+        == worker.ssd.counts.transferred_bytes["read"]
+        == worker.counts.restore.bytes["ssd"]
+        == 0
+    )
 
 
 async def test_objects_restored_from_s3_or_ssd_come_from_ram_the_next_time(start_worker, stored):
     async def restore_twice_and_stop(first_tier):
         worker = await start_worker(ram_bytes=RAM_BYTES)
         assert set(await worker.restore(stored)) == {first_tier}
-        await until(lambda: worker.counts.local_cache.ram_writes == RESTORED_OBJECTS)
+        await until(lambda: worker.ram.counts.transfers["write"] == RESTORED_OBJECTS)
         assert set(await worker.restore(stored)) == {Tier.RAM}
         advertised = worker.storage.ram_journal.since(None).added
         assert [advertised[entry.chunk.hash].groups for entry in stored] == [(FULL,), (FULL,), (), (), ()]
@@ -51,14 +56,14 @@ async def test_corruption_in_ram_falls_back_to_ssd(start_worker, model):
     data[:] = corrupt(bytes(data))
     version = worker.storage.ram_journal.since(None).version
     assert await worker.restore(entries) == [Tier.RAM, Tier.SSD, Tier.RAM, Tier.RAM, Tier.RAM]
-    assert worker.ram.counts.quarantined == worker.counts.restore.corrupt == 1
+    assert worker.ram.counts.errors["corrupt"] == worker.counts.restore.corrupt == 1
     assert key.hash in worker.storage.ram_journal.since(version).added
 
 
 async def test_a_small_ram_tier_evicts_and_advertises_only_what_it_holds(start_worker):
     worker = await start_worker("origin", ram_bytes=200_000)
     entries = await worker.save()
-    assert 0 < worker.ram.used <= 200_000 and worker.ram.counts.evicted_objects > 0
+    assert 0 < worker.ram.used <= 200_000 and worker.ram.occupancy().evicted_objects > 0
     assert set(worker.storage.ram_journal.since(None).added) == {key.hash for key in worker.ram.objects()}
     assert Tier.SSD in await worker.restore(entries)
 
@@ -83,7 +88,7 @@ async def test_objects_that_do_not_fit_on_ssd_still_reach_s3(start_worker):
     worker = await start_worker(ssd_bytes=20_000)
     await worker.register()
     await worker.save()
-    assert worker.counts.local_cache.ssd_write_failures == worker.ssd.counts.refused_full == 9
+    assert worker.ssd.counts.errors["full"] == 9
     await until_equal(worker.replica_counts, [0, 0, 0, 0, 1])
 
 
@@ -95,9 +100,10 @@ async def test_a_full_disk_costs_only_the_local_copies(start_worker, monkeypatch
     worker = await start_worker("origin")
     monkeypatch.setattr(ssd_files, "write_all", write_to_full_disk)
     entries = await worker.save()
-    assert worker.counts.local_cache.ssd_write_failures == 10 and worker.ssd.counts.disk_full >= 1
+    errors = worker.ssd.counts.errors
+    assert errors["disk_full"] + errors["full"] == 10 and errors["disk_full"] >= 1
     assert set(await worker.restore(entries)) == {Tier.OBJECT}
-    await until(lambda: worker.counts.local_cache.ssd_write_failures == 10 + RESTORED_OBJECTS)
+    await until(lambda: errors["disk_full"] + errors["full"] == 10 + RESTORED_OBJECTS)
     assert worker.ssd.used == 0 and not list((worker.folder / "tmp").iterdir())
 
 
@@ -110,7 +116,7 @@ async def test_deleting_the_ssd_directory_withdraws_its_replicas_and_checkpoints
     if not recoverable:
         worker.folder.touch()
     await worker.save(random_tokens(256))
-    assert worker.ssd.counts.recreated == recoverable
+    assert worker.folder.is_dir() == recoverable
     await until_equal(worker.replica_counts, [0] * 5)
     (entry,) = await worker.lookup(random_tokens(256))
     assert entry.chunk.receipts and bool(entry.replicas) == recoverable

@@ -49,16 +49,16 @@ async def test_the_requested_range_arrives_in_pieces(server, offset, length):
 async def test_a_different_content_id_is_missing(server):
     with pytest.raises(KeyError):
         await anext(server.stream(request(content_id="00" * 32)))
-    assert server.counts == PeerServerCounts(missing=1)
+    assert server.counts == PeerServerCounts()
 
 
 async def test_a_stream_holds_its_lease_and_slot_until_it_is_closed(server, ssd):
     async with aclosing(server.stream(request())) as stream:
         await anext(stream)
-        assert ssd.counts.leases == 1
+        assert ssd.occupancy().leases == 1
         with pytest.raises(StreamLimitError):
             await anext(server.stream(request()))
-    assert (ssd.counts.leases, server.counts) == (0, PeerServerCounts(aborted=1, refused=1))
+    assert (ssd.occupancy().leases, server.counts) == (0, PeerServerCounts())
 
 
 async def test_a_disconnect_while_the_lease_is_being_taken_does_not_leak_it(server, ssd):
@@ -68,4 +68,4 @@ async def test_a_disconnect_while_the_lease_is_being_taken_does_not_leak_it(serv
         first_piece.cancel()
     await asyncio.wait([first_piece])
     await server.aclose()
-    assert ssd.counts.leases == 0
+    assert ssd.occupancy().leases == 0

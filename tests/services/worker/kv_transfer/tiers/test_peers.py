@@ -1,9 +1,11 @@
 """A worker finds its peers through the catalog, restores from them, and falls back to S3 when they fail."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
+from segue.chunks.tiers.peer import Peer
 from segue.contracts.v1 import worker_pb2_grpc
 from segue.controller.protocol import Tier
 from segue.service.grpc_server import GrpcServer
@@ -66,10 +68,13 @@ async def test_chunks_are_restored_from_a_peer_and_cached(origin, start_reader, 
         ]
     assert set(await worker.restore(entries)) == {Tier.PEER}
     served_bytes = origin.counts.peer_server.served_bytes
-    assert worker.counts.restore.bytes_peer == worker.peers.client.counts.read_bytes == served_bytes
-    assert (origin.ram.counts.read_bytes, origin.ssd.counts.read_bytes) == (served_bytes, 0)
+    assert worker.counts.restore.bytes["peer"] == worker.peers.client.counts.transferred_bytes["read"] == served_bytes
+    assert (origin.ram.counts.transferred_bytes["read"], origin.ssd.counts.transferred_bytes["read"]) == (
+        served_bytes,
+        0,
+    )
     await until(
-        lambda: worker.counts.local_cache.ram_writes == worker.counts.local_cache.ssd_writes == RESTORED_OBJECTS
+        lambda: worker.ram.counts.transfers["write"] == worker.ssd.counts.transfers["write"] == RESTORED_OBJECTS
     )
 
 
@@ -82,27 +87,27 @@ async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, l
     assert worker.peers.find(worker.storage.volume_id) is None
 
 
-@pytest.mark.parametrize("fault", ["stale", "missing", "rejected", "failed"])
+@pytest.mark.parametrize("fault", ["stale_epoch", "missing", "corrupt", "failed"])
 async def test_a_failing_peer_falls_back_to_s3(origin, servicer, link, start_reader, fault):
-    """Each fault is named after the peer counter that records it."""
+    """Each fault is named after the reason under which the peer tier counts it."""
     worker = await start_reader()
     entries = await worker.lookup()
     for key in origin.ram.objects():
         origin.ram.remove(key, timeout_s=TIMEOUT_S)
     match fault:
-        case "stale":
+        case "stale_epoch":
             servicer.epoch += 1
         case "missing":
             for path in origin.files():
                 path.unlink()
-        case "rejected":
+        case "corrupt":
             for path in origin.files():
                 path.write_bytes(corrupt(path.read_bytes()))
         case "failed":
             break_link(link, "refuse")
     assert set(await worker.restore(entries)) == {Tier.OBJECT}
-    assert getattr(worker.peers.client.counts, fault) > 0
-    assert (worker.counts.restore.corrupt > 0) is (fault == "rejected")
+    assert worker.peers.client.counts.errors[fault] > 0
+    assert (worker.counts.restore.corrupt > 0) is (fault == "corrupt")
 
 
 @pytest.mark.parametrize("max_hedges", [1, 2])
@@ -115,9 +120,10 @@ async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, star
     with sampled(ReadPool, "can_hedge", lambda: counts.hedging) as hedges_in_flight:
         assert set(await worker.restore(entries)) == {Tier.OBJECT}
     assert max(hedges_in_flight) <= max_hedges
-    await until(lambda: counts.hedging == worker.peers.client.counts.fetching == 0)
-    assert counts.cancelled_reads >= counts.hedges_won > 0
+    await until(lambda: counts.hedging == worker.peers.client._gate.used == 0)
+    assert counts.hedged > 0 and worker.peers.client.counts.transfers["read"] == 0
 
     hedged = counts.hedged
-    assert set(await worker.restore(entries)) == {Tier.OBJECT}
-    assert counts.hedged == hedged and counts.source_cooldowns >= RESTORED_OBJECTS
+    with patch.object(Peer, "get", side_effect=AssertionError("read during the cooldown")):
+        assert set(await worker.restore(entries)) == {Tier.OBJECT}
+    assert counts.hedged == hedged

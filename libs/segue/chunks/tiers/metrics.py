@@ -1,0 +1,37 @@
+"""The metrics that tiers share. A worker exports them with a `tier` label."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.counters import counter, counter_by, gauge
+
+_DIRECTIONS = ("read", "write")
+_ERROR_REASONS = ("failed", "timeout", "retried", "corrupt", "missing", "full", "disk_full", "busy", "stale_epoch")
+
+
+@dataclass
+class TierCounts:
+    """The traffic and the errors of one tier. docs/metrics.md explains each reason for an error."""
+
+    transfers: dict[str, int] = counter_by("direction", _DIRECTIONS, "Objects read from a tier or added to it")
+    transferred_bytes: dict[str, int] = counter_by("direction", _DIRECTIONS, "Bytes of the transferred objects")
+    errors: dict[str, int] = counter_by("reason", _ERROR_REASONS, "Failed requests, and lost or corrupt objects")
+
+    def record_read(self, size: int) -> None:
+        self.transfers["read"] += 1
+        self.transferred_bytes["read"] += size
+
+    def record_write(self, size: int) -> None:
+        self.transfers["write"] += 1
+        self.transferred_bytes["write"] += size
+
+
+@dataclass
+class Occupancy:
+    """A snapshot of the space in the RAM or SSD tier."""
+
+    used_bytes: int = gauge("Bytes in a local tier, including writes in progress")
+    capacity_bytes: int = gauge("Capacity of a local tier in bytes")
+    leases: int = gauge("Reads in progress, each of which protects an object from eviction")
+    evicted_objects: int = counter("Objects evicted to make room")
