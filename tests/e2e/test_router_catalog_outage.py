@@ -65,7 +65,11 @@ async def register(stub: Any, endpoint: registration_pb2.Endpoint, epoch: int = 
                 return response
 
 
-async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_server: MinioServer) -> None:
+async def test_router_survives_a_catalog_crash(
+    etcd_server: EtcdServer, s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("segue_router.decisions.writer._MAX_DELAY_S", 0.1)
+    caplog.set_level("DEBUG", "segue_router.decisions.writer")
 
     catalog = CatalogProcess(etcd_server, s3_server, free_ports(1)[0])
     await catalog.start()
@@ -77,7 +81,6 @@ async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_serve
             settings = RouterSettings(
                 listen="127.0.0.1:0",
                 catalog=catalog.address,
-                decisions_interval_s=0.1,
                 heartbeat_expiry_s=600,
                 offer_timeout_ms=60_000,
             )
@@ -90,11 +93,11 @@ async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_serve
                     await eventually(lambda: bool(router.monitor.fleet.views()), "first heartbeat")
                     await (await ingress.submit()).completed(4)
                     await catalog.kill()
-                    await eventually(lambda: not router.endpoints.counters.connected, "noticed")
+                    await eventually(lambda: not router.endpoints.counters.catalog_connected, "noticed")
                     await (await ingress.submit()).completed(4)
                     # The fake worker does not renew its lease, so the restarted catalog has an empty map.
                     await catalog.start()
-                    await eventually(lambda: bool(router.endpoints.counters.connected), "followed again")
+                    await eventually(lambda: bool(router.endpoints.counters.catalog_connected), "followed again")
                     await eventually(lambda: pool_status().pool.map.empty_refused_s is not None, "empty map refused")
                     await (await ingress.submit()).completed(4)
                     await register(stub, worker.endpoint, worker.epoch)
@@ -102,12 +105,12 @@ async def test_router_survives_a_catalog_crash(etcd_server: EtcdServer, s3_serve
                     await (await ingress.submit()).completed(4)
                     assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
                 # Decisions made during the outage are recorded exactly once.
-                counters = router.decision_writer.counters
-                await eventually(lambda: counters.waiting == 0 and counters.appended == 4, "decisions appended")
+                decisions = router.decision_writer.counters.decisions
+                await eventually(lambda: decisions["appended"] == 4, "decisions appended")
                 stored = await stub.ListDecisions(decisions_pb2.ListDecisionsRequest())
                 assert len(stored.records) == 4 == len({record.request_id for record in stored.records})
                 assert all(record.worker == "w0" and record.terms for record in stored.records)
-                assert counters.failures >= 1 and counters.dropped == 0
+                assert "writing decision records failed" in caplog.text and decisions["dropped"] == 0
             finally:
                 await shut_down(service)
     finally:

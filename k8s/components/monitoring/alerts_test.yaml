@@ -48,8 +48,8 @@ tests:
               runbook: docs/runbook.md#seguerouterhasnoworkers
   - interval: 1m
     input_series:
-      - {series: 'segue_router_queue_length{namespace="bad"}', values: 3x20}
-      - {series: 'segue_router_queue_length{namespace="good"}', values: 50x9 0 50x9}
+      - {series: 'segue_router_num_requests_waiting{namespace="bad"}', values: 3x20}
+      - {series: 'segue_router_num_requests_waiting{namespace="good"}', values: 50x9 0 50x9}
     alert_rule_test:
       - {alertname: SegueOverloaded, eval_time: 14m}
       - alertname: SegueOverloaded

@@ -31,7 +31,7 @@ spec:
             summary: A router has no live worker.
             runbook: docs/runbook.md#seguerouterhasnoworkers
         - alert: SegueOverloaded
-          expr: sum by (namespace) (segue_router_queue_length) > 0
+          expr: sum by (namespace) (segue_router_num_requests_waiting) > 0
           for: 15m
           labels: {severity: warning}
           annotations:

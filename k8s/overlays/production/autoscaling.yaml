@@ -42,6 +42,6 @@ spec:
       metricType: AverageValue
       metadata:
         serverAddress: http://prometheus-operated.monitoring.svc:9090
-        query: sum(avg_over_time(segue_router_queue_length{namespace="segue"}[2m]))
+        query: sum(avg_over_time(segue_router_num_requests_waiting{namespace="segue"}[2m]))
         threshold: "4"
         ignoreNullValues: "false"

@@ -90,10 +90,6 @@ class Interpreter:
         self._timers: dict[TimerId, asyncio.TimerHandle] = {}
         events.subscribe(self.feed)
 
-    @property
-    def pending_timers(self) -> int:
-        return len(self._timers)
-
     def feed(self, event: RouterEvent) -> None:
         """Handle `event` now or, if called while effects are being applied, right after those effects."""
         if not self.stopped:
@@ -121,7 +117,8 @@ class Interpreter:
             case PlanRequested():
                 self._planner.plan(effect)
             case SendOffer():
-                self._metrics.record_offer(is_resume=self._requests.is_resume(effect.offer.request))
+                if self._requests.is_resume(effect.offer.request):
+                    self._metrics.record_resume()
                 self._assignments.offer(effect)
             case SendCancel():
                 self._assignments.cancel(effect)

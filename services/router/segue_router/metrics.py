@@ -14,8 +14,6 @@ from segue.controller.router.effects import Decision, Outcome
 
 _TTFT_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RELATIVE_ERROR_BUCKETS = (0.02, 0.05, 0.1, 0.15, 0.2, 0.3, 0.5, 0.75, 1.0, 2.0, 5.0)
-_ABSOLUTE_ERROR_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-_PLAN_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25)
 
 ReadSamples = Callable[[], Mapping[tuple[str, ...], float]]
 """Returns a metric's current values, keyed by their label values."""
@@ -56,8 +54,6 @@ class RouterMetrics:
         self._requests = counter("requests", "Requests that ended, by outcome or error code", "outcome")
         self._attempts = counter("attempts", "Attempts that ended, by outcome", "outcome")
         self._declines = counter("declines", "Offers that a worker declined, by reason", "reason")
-        self._offers = counter("offers", "Offers made to workers")
-        self._offer_timeouts = counter("offer_timeouts", "Offers not answered in time")
         self._resumes = counter("resumes", "Attempts that resumed a partly delivered stream")
         self._lookups = counter(
             "lookups",
@@ -65,20 +61,10 @@ class RouterMetrics:
             "another request's lookup) or covered (unnecessary because an idle worker has the prefix)",
             "result",
         )
-        self._ttft = histogram(
-            "ttft_seconds", "Predicted and measured time from offer to first token", _TTFT_BUCKETS, "kind", "tier"
-        )
+        self._ttft = histogram("ttft_seconds", "Time from an offer to its first token", _TTFT_BUCKETS, "tier")
         self._ttft_relative_error = histogram(
             "ttft_error_ratio", "|predicted - measured| / measured time to first token", _RELATIVE_ERROR_BUCKETS, "tier"
         )
-        self._ttft_absolute_error = histogram(
-            "ttft_error_seconds",
-            "|predicted - measured| time to first token, in seconds",
-            _ABSOLUTE_ERROR_BUCKETS,
-            "tier",
-        )
-        self._plan = histogram("plan_seconds", "Time to plan a request, including the catalog lookup", _PLAN_BUCKETS)
-        self._rank = histogram("rank_seconds", "Planning time spent on hashing and ranking", _PLAN_BUCKETS)
         # Create the series at zero, or Prometheus's rate() would miss their first increment.
         for outcome in Outcome:
             self._attempts.labels(outcome.value)
@@ -94,20 +80,13 @@ class RouterMetrics:
         """Count a finished request."""
         self._requests.labels(outcome).inc()
 
-    def record_offer(self, *, is_resume: bool) -> None:
-        """Count an offer of a request to a worker."""
-        self._offers.inc()
-        if is_resume:
-            self._resumes.inc()
+    def record_resume(self) -> None:
+        """Count an offer that continues a partly delivered stream."""
+        self._resumes.inc()
 
     def record_lookup(self, result: str) -> None:
         """Count a chunk lookup by its result."""
         self._lookups.labels(result).inc()
-
-    def record_plan(self, total_s: float, compute_s: float) -> None:
-        """Record the duration of planning, with and without the wait for the catalog."""
-        self._plan.observe(total_s)
-        self._rank.observe(compute_s)
 
     def record_decision(self, decision: Decision) -> None:
         """Record the outcome and the TTFT prediction error of each attempt in a routing decision."""
@@ -115,18 +94,14 @@ class RouterMetrics:
             self._attempts.labels(record.outcome.value).inc()
             if record.outcome is Outcome.DECLINED:
                 self._declines.labels(record.decline.name.lower()).inc()
-            elif record.outcome is Outcome.TIMED_OUT:
-                self._offer_timeouts.inc()
             measured_ms = record.measured_ttft_ms
             if measured_ms is None:
                 continue
             tier: Tier = decision.ranked[record.choice].candidate.tier
             label = tier.name.lower()
-            self._ttft.labels("predicted", label).observe(record.predicted_ttft_ms / 1_000)
-            self._ttft.labels("measured", label).observe(measured_ms / 1_000)
-            error_ms = abs(record.predicted_ttft_ms - measured_ms)
-            self._ttft_absolute_error.labels(label).observe(error_ms / 1_000)
+            self._ttft.labels(label).observe(measured_ms / 1_000)
             if measured_ms > 0:
+                error_ms = abs(record.predicted_ttft_ms - measured_ms)
                 self._ttft_relative_error.labels(label).observe(error_ms / measured_ms)
 
     def export_counters(self, name: str, help_text: str, labels: tuple[str, ...], read: ReadSamples) -> None:

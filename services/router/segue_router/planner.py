@@ -7,7 +7,6 @@ based on cached entries. The exception is a model name that has never been resol
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
@@ -96,7 +95,6 @@ class Planner:
         self._feed(Planned(effect.request_id, effect.plan_id, plan))
 
     async def _make_plan(self, effect: PlanRequested) -> Plan:
-        started_s = time.perf_counter()
         request = effect.request
         try:
             models = await self._models.resolve(request.model)
@@ -107,18 +105,13 @@ class Planner:
             if not models:
                 detail = f"the variant of model {request.model!r} that began this stream is no longer known"
                 return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
-        catalog_wait_s = time.perf_counter() - started_s
 
         variants = _hash_prompt(models, request)
         plan = self._plan_without_lookup(variants, effect)
         if plan is None:
-            lookup_started_s = time.perf_counter()
             variants, revision = await self._look_up_chunks(variants, effect)
-            catalog_wait_s += time.perf_counter() - lookup_started_s
             plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
             plan = replace(plan, revision=revision)
-        total_s = time.perf_counter() - started_s
-        self._metrics.record_plan(total_s, total_s - catalog_wait_s)
         return self._no_coverage.apply(effect, plan, [variant.model.fingerprint for variant in variants])
 
     async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:

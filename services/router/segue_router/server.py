@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -78,7 +79,7 @@ class Router:
         catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
         service.on_close("catalog", partial(catalog.close, None))
         self.endpoints = EndpointMap(catalog, settings.catalog)
-        self.models = ModelResolver(catalog, settings.models_refresh_s, spawn, on_change=self._replan_waiting)
+        self.models = ModelResolver(catalog, spawn, on_change=self._replan_waiting)
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
 
         # Worker connections.
@@ -108,10 +109,8 @@ class Router:
         planner = Planner(
             self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
         )
-        self.decision_writer = DecisionWriter(
-            catalog, router_id, settings.decisions_queue, settings.decisions_interval_s
-        )
-        self.decisions = DecisionRecorder(settings.decisions_kept, self.metrics, self.decision_writer)
+        self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
+        self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
 
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
@@ -212,17 +211,12 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
     """Register the values that Prometheus reads from the components at scrape time."""
     metrics, machine, monitor = router.metrics, router.machine, router.monitor
     exporter.registry.register(PoolCollector(router.workers.pool.status))
-    exporter.export("attach", router.attach.counters)
-    exporter.export("map", router.endpoints.counters)
-    exporter.export("model_names", router.models.counters)
-    exporter.export("decisions", router.decision_writer.counters)
+    exporter.export("", router.endpoints.counters)
+    exporter.export("", router.decision_writer.counters)
 
-    metrics.export_gauge("queue_length", "Requests waiting for capacity", lambda: machine.waiting)
+    metrics.export_gauge("num_requests_waiting", "Requests waiting for capacity", lambda: machine.waiting)
     metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: len(router.uncovered))
     metrics.export_gauge("workers", "Workers with a current heartbeat", lambda: len(monitor.fleet.views()))
-    metrics.export_gauge("resident_prefixes", "Prefixes cached on workers", lambda: len(monitor.fleet.index))
-    metrics.export_gauge("fact_cache_entries", "Cached catalog chunk entries", lambda: len(router.lookups.cache))
-    metrics.export_gauge("decisions_kept", "Decisions in memory", lambda: len(router.decisions.newest))
     metrics.export_gauges(
         "active",
         "Active requests by phase",
@@ -239,22 +233,13 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
         "direct_calls", "Assignments that bypassed the tunnel pool", (), lambda: {(): router.direct_calls.call_count}
     )
     metrics.export_counters(
-        "fenced",
-        "Events ignored as late, duplicate or from the wrong worker",
-        ("event", "reason"),
-        lambda: {(event, fence.value): count for (event, fence), count in machine.fence.counts.items()},
-    )
-    metrics.export_counters(
         "worker_losses",
         "Worker processes that became unavailable",
         ("loss",),
         lambda: {(loss,): count for loss, count in monitor.losses.items()},
     )
     metrics.export_counters(
-        "rejected_heartbeats",
-        "Heartbeats and tunnel events that were ignored",
-        ("reason",),
-        lambda: {(reason.value,): count for reason, count in monitor.registry.rejected.items()},
+        "ignored_messages", "Invalid or outdated messages", ("peer", "reason"), partial(_ignored_messages, router)
     )
 
     def export_by_peer(name: str, help_text: str, **peers: Mapping[str, int]) -> None:
@@ -266,8 +251,12 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
         )
 
     ingress, worker = router.ingress_routes.counters, router.worker_routes.counters
-    export_by_peer(
-        "wire", "Invalid or ignored messages", ingress=router.attach.codec.counts, worker=monitor.codec.counts
-    )
     export_by_peer("routes_closed", "Closed routes", ingress=ingress.routes_closed, worker=worker.routes_closed)
     export_by_peer("tunnels_closed", "Closed tunnels", ingress=ingress.tunnels_closed, worker=worker.tunnels_closed)
+
+
+def _ignored_messages(router: Router) -> dict[tuple[str, ...], float]:
+    """Count the messages that could not be used, and the heartbeats that the registry rejected."""
+    rejected = Counter({reason.value: count for reason, count in router.monitor.registry.rejected.items()})
+    by_peer = {"ingress": router.attach.codec.counts, "worker": router.monitor.codec.counts + rejected}
+    return {(peer, reason): count for peer, counts in by_peer.items() for reason, count in counts.items()}

@@ -15,7 +15,6 @@ from segue.service.settings import Address, Group, ServiceSettings
 QUEUEING = Group("Admission and queueing")
 ROUTING = Group("Routing")
 FAILURES = Group("Timeouts and retries")
-DECISIONS = Group("Decision records")
 
 
 def _parse_weights(pairs: tuple[str, ...]) -> dict[str, float]:
@@ -39,8 +38,8 @@ class RouterSettings(ServiceSettings):
 
     listen: Address = Field("127.0.0.1:7000", description="Address of the gRPC API; port 0 picks a free port")
     catalog: Address = Field(description="Address of the catalog")
-    models_refresh_s: float = Field(
-        5.0, gt=0, le=300, description="Seconds between refreshes of the cached model names"
+    decisions_queue: int = Field(
+        10_000, ge=0, description="Decision records buffered before the oldest is dropped; 0 disables recording"
     )
 
     max_requests: Annotated[int, QUEUEING] = Field(
@@ -54,9 +53,6 @@ class RouterSettings(ServiceSettings):
     )
     tenant_weights: Annotated[tuple[str, ...], QUEUEING] = Field(
         (), description="Fair-queueing weights as TENANT=WEIGHT; unlisted tenants have weight 1"
-    )
-    max_inflight_offers: Annotated[int, QUEUEING] = Field(
-        8, ge=1, le=10_000, description="Maximum unanswered offers per worker; further requests wait at the router"
     )
 
     lookup_budget_ms: Annotated[float, ROUTING] = Field(
@@ -74,33 +70,17 @@ class RouterSettings(ServiceSettings):
         description="Minimum prefill time of a shared prefix, in ms, for requests to wait for it and reuse it",
     )
 
-    default_deadline_s: Annotated[float, FAILURES] = Field(
-        600.0, gt=0, le=86_400, description="Deadline of a request that does not set one, in seconds"
-    )
     offer_timeout_ms: Annotated[float, FAILURES] = Field(
         500.0, ge=1, le=60_000, description="Maximum wait for a worker's reply before trying the next candidate, in ms"
     )
     heartbeat_expiry_s: Annotated[float, FAILURES] = Field(
         5.0, ge=0.1, le=600, description="Seconds without a heartbeat after which a worker is unavailable"
     )
-    max_attempts: Annotated[int, FAILURES] = Field(
-        6, ge=1, le=100, description="Attempts without progress after which a request fails; timeouts do not count"
-    )
     max_worker_losses: Annotated[int, FAILURES] = Field(
         2, ge=1, le=100, description="Worker crashes after which a request fails and its prompt is quarantined"
     )
     prompt_quarantine_s: Annotated[float, FAILURES] = Field(
         600.0, ge=0, le=86_400, description="Seconds for which a prompt suspected of crashing workers is rejected"
-    )
-
-    decisions_queue: Annotated[int, DECISIONS] = Field(
-        10_000, ge=0, description="Records buffered for the catalog before the oldest is dropped; 0 disables recording"
-    )
-    decisions_interval_s: Annotated[float, DECISIONS] = Field(
-        5.0, ge=0, le=3_600, description="Maximum seconds that a record is buffered before its batch is written"
-    )
-    decisions_kept: Annotated[int, DECISIONS] = Field(
-        4_096, ge=0, description="Number of recent decisions kept in memory"
     )
 
     pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
@@ -115,9 +95,6 @@ class RouterSettings(ServiceSettings):
         """Return the parameters of the router state machine."""
         return RouterKnobs(
             offer_timeout_ms=self.offer_timeout_ms,
-            max_inflight_offers=self.max_inflight_offers,
-            default_deadline_ms=self.default_deadline_s * 1_000,
-            max_attempts=self.max_attempts,
             max_worker_losses=self.max_worker_losses,
             prompt_crashes=self.max_worker_losses,
             prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,

@@ -38,9 +38,6 @@ class RequestSpans:
         self._offers: dict[AssignmentId, Span] = {}
         self._accepted: dict[str, Span] = {}  # request id -> its last accepted offer
 
-    def __len__(self) -> int:
-        return len(self._requests) + len(self._contexts) + len(self._offers) + len(self._accepted)
-
     def start_request(self, origin: int, request: GenerationRequest, delivered: int) -> None:
         """Open the `route` span. `delivered` counts the tokens that another router already delivered."""
         attributes: dict[str, str | bool | int | float] = {

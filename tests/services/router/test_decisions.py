@@ -26,6 +26,12 @@ from tests.services.router.support.fake_worker import Job, ScriptedWorker
 from tests.services.router.support.harness import eventually, request, running
 
 SALT = "5a17" * 16
+MAX_DELAY = "segue_router.decisions.writer._MAX_DELAY_S"
+
+
+@pytest.fixture(autouse=True)
+def write_without_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MAX_DELAY, 0.0)
 
 
 def decision(name: str, ranked: int = 2) -> Decision:
@@ -39,11 +45,9 @@ def decision(name: str, ranked: int = 2) -> Decision:
 
 
 @asynccontextmanager
-async def running_writer(
-    catalog: FakeCatalog, queue: int = 100, interval_s: float = 0.0
-) -> AsyncIterator[DecisionWriter]:
+async def running_writer(catalog: FakeCatalog, queue: int = 100) -> AsyncIterator[DecisionWriter]:
     channel = open_channel(catalog.address, Transport())
-    writer = DecisionWriter(channel, "r1", queue, interval_s)
+    writer = DecisionWriter(channel, "r1", queue)
     task = asyncio.create_task(writer.run())
     try:
         yield writer
@@ -57,11 +61,11 @@ async def running_writer(
 async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None:
     before = time.time() * 1_000
     decline = lambda job: job.decline(DeclineReason.QUEUE_FULL)  # noqa: E731
-    async with running(decline, Job.run, decisions_interval_s=0.0) as harness:
+    async with running(decline, Job.run) as harness:
         generation = request(300, 4, tenant="acme", tenant_salt=SALT)
         stream = await harness.ingress.submit(generation)
         await stream.completed(4)
-        await eventually(lambda: harness.metric("decisions_appended_total") >= 1, "appended")
+        await eventually(lambda: harness.metric("decisions_total", result="appended") >= 1, "appended")
         (record,) = harness.catalog.decisions
         assert (record.request_id, record.model, record.prompt_tokens) == (generation.request_id, "m", 300)
         assert before - 1 <= record.decided_ms <= time.time() * 1_000 + 1
@@ -74,17 +78,17 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
         last = record.attempts[-1]
         assert last.measured_ttft_ms > 0 and last.predicted_ttft_ms == pytest.approx(record.terms[last.choice].ttft_ms)
         assert (last.usage.generated_tokens, last.timings.ttft_ms) == (4, 3.0)
-        kept = harness.router.decisions.newest[-1]
+        kept = harness.decisions[-1]
         for terms, option in zip(record.terms, kept.ranked, strict=True):
             assert terms.queue_ms == option.candidate.queue_ms and terms.ttft_ms == option.candidate.ttft_ms
         # The record must not reveal the tenant or its salt.
         assert kept.tenant == "acme" and "acme" not in str(record) and SALT[:16] not in str(record)
-        assert harness.metric("decisions_appended_total") == 1 and harness.metric("decisions_waiting") == 0
+        assert harness.metric("decisions_total", result="appended") == 1
 
 
 async def test_a_worker_that_failed_a_request_is_recorded_as_avoided() -> None:
     # With several tunnels, the first to break would end the attempt as a dropped route instead of a lost worker.
-    async with running(None, None, decisions_interval_s=0.0, pool={"writers_per_endpoint": 1}) as harness:
+    async with running(None, None, pool={"writers_per_endpoint": 1}) as harness:
         stream = await harness.ingress.submit(request(8, 4))
         first = await _next_offer(harness.workers)
         first.accept()
@@ -115,14 +119,14 @@ async def test_a_full_queue_drops_the_oldest_decisions() -> None:
         catalog.append_error = grpc.StatusCode.UNAVAILABLE
         async with running_writer(catalog, queue=10) as writer:
             writer.add(decision("first"))
-            await eventually(lambda: writer.counters.failures >= 2, "two failed writes")
+            await eventually(lambda: catalog.appends >= 2, "two failed writes")
             for i in range(25):
                 writer.add(decision(f"r{i}"))
-            assert (writer.counters.dropped, writer.counters.waiting) == (15, 11)
+            assert writer.counters.decisions["dropped"] == 15
             catalog.append_error = None
-            await eventually(lambda: writer.counters.waiting == 0, "appended")
+            await eventually(lambda: writer.counters.decisions["appended"] == 11, "appended")
             assert [record.request_id for record in catalog.decisions] == ["first", *(f"r{i}" for i in range(15, 25))]
-            assert writer.counters.appended == 11 and writer.counters.batches == 2
+            assert writer.counters.decisions == {"appended": 11, "dropped": 15, "refused": 0}
 
 
 async def test_the_queue_is_also_bounded_by_candidates() -> None:
@@ -132,19 +136,20 @@ async def test_the_queue_is_also_bounded_by_candidates() -> None:
             large = decision("large", ranked=6_000)
             for _ in range(12):
                 writer.add(large)
-            assert writer.counters.dropped == 2
+            assert writer.counters.decisions["dropped"] == 2
 
 
-async def test_a_batch_is_sent_when_full_or_flushed() -> None:
-    async with fake_catalog() as catalog, running_writer(catalog, queue=2_000, interval_s=3_600) as writer:
+async def test_a_batch_is_sent_when_full_or_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MAX_DELAY, 3_600)
+    async with fake_catalog() as catalog, running_writer(catalog, queue=2_000) as writer:
         for i in range(499):
             writer.add(decision(f"r{i}"))
         await asyncio.sleep(0)
         assert catalog.appends == 0
         for i in range(499, 1_100):
             writer.add(decision(f"r{i}"))
-        await eventually(lambda: writer.counters.appended == 1_000, "two full batches")
-        assert (catalog.appends, writer.counters.waiting) == (2, 100)
+        await eventually(lambda: writer.counters.decisions["appended"] == 1_000, "two full batches")
+        assert (catalog.appends, len(catalog.decisions)) == (2, 1_000)
         await writer.flush(60)
         assert [record.request_id for record in catalog.decisions] == [f"r{i}" for i in range(1_100)]
 
@@ -153,11 +158,11 @@ async def test_a_rejected_batch_is_counted_and_not_retried() -> None:
     async with fake_catalog() as catalog, running_writer(catalog) as writer:
         catalog.append_error = grpc.StatusCode.INVALID_ARGUMENT
         writer.add(decision("bad"))
-        await eventually(lambda: writer.counters.refused == 1, "refused")
+        await eventually(lambda: writer.counters.decisions["refused"] == 1, "refused")
         catalog.append_error = None
         writer.add(decision("good"))
-        await eventually(lambda: writer.counters.appended == 1, "appended")
-        assert [record.request_id for record in catalog.decisions] == ["good"] and writer.counters.waiting == 0
+        await eventually(lambda: writer.counters.decisions["appended"] == 1, "appended")
+        assert [record.request_id for record in catalog.decisions] == ["good"] and catalog.appends == 2
 
 
 async def test_flush_times_out_and_counts_the_lost_decisions() -> None:
@@ -166,25 +171,26 @@ async def test_flush_times_out_and_counts_the_lost_decisions() -> None:
         async with running_writer(catalog) as writer:
             for i in range(3):
                 writer.add(decision(f"r{i}"))
-            await eventually(lambda: writer.counters.failures >= 1, "tried")
+            await eventually(lambda: catalog.appends >= 1, "tried")
             await writer.flush(0.3)
-            assert (writer.counters.dropped, writer.counters.waiting) == (3, 0)
+            assert writer.counters.decisions == {"appended": 0, "dropped": 3, "refused": 0}
 
 
-async def test_draining_writes_the_queued_decisions() -> None:
-    async with running(Job.run, decisions_interval_s=3_600) as harness:
+async def test_draining_writes_the_queued_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MAX_DELAY, 3_600)
+    async with running(Job.run) as harness:
         await (await harness.ingress.submit()).completed(4)
         await harness.wait_idle()
-        assert harness.catalog.appends == 0 and harness.metric("decisions_waiting") == 1
+        assert harness.catalog.appends == 0 and len(harness.decisions) == 1
         await harness.router.drain(60)
-        assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_dropped_total") == 0
+        assert len(harness.catalog.decisions) == 1 and harness.metric("decisions_total", result="dropped") == 0
 
 
 async def test_a_queue_size_of_zero_disables_writing() -> None:
-    async with running(Job.run, decisions_queue=0, decisions_interval_s=0.0) as harness:
+    async with running(Job.run, decisions_queue=0) as harness:
         await (await harness.ingress.submit()).completed(4)
         await harness.router.drain(60)
-        assert harness.catalog.appends == 0 and len(harness.router.decisions.newest) == 1
+        assert harness.catalog.appends == 0 and len(harness.decisions) == 1
 
 
 @given(seed=st.integers(0, 10_000))

@@ -157,9 +157,9 @@ def state(router: Router) -> dict[str, object]:
     return {
         "requests": repr(router.machine._requests),
         "waiting": router.machine.waiting,
-        "timers": router.interpreter.pending_timers,
+        "timers": len(router.interpreter._timers),
         "requesters": len(router.requests),
-        "assignments": len(router.assignments),
+        "assignments": len(router.assignments._active),
         "workers": [repr(replace(record, last_heartbeat_ms=0)) for record in monitor.registry.records()],
         "losses": dict(monitor.losses),
         "fleet": [(view.heartbeat, view.load, repr(view.assumed_loads)) for view in monitor.fleet.views().values()],

@@ -19,7 +19,7 @@ async def test_unanswered_offer_times_out() -> None:
         await eventually(lambda: harness.router.machine.waiting == 1, "queued after the timeout")
         stream.cancel()
         await stream.end()
-        assert harness.metric("offer_timeouts_total") >= 1
+        assert harness.metric("attempts_total", outcome="timed-out") >= 1
         for job in harness.worker.jobs:
             job.route.close()
 
@@ -42,7 +42,7 @@ async def test_accepting_an_offer_cancels_its_timer() -> None:
         await other.completed(4)
         job.finish()
         assert (await stream.completed(4)).served.attempts == 1
-        assert harness.metric("offer_timeouts_total") == 1
+        assert harness.metric("attempts_total", outcome="timed-out") == 1
 
 
 async def test_event_loop_lag_extends_the_offer_timeout() -> None:
@@ -55,7 +55,7 @@ async def test_event_loop_lag_extends_the_offer_timeout() -> None:
         interpreter._on_timer(timer, due=asyncio.get_running_loop().time() - 60, max_extension_s=60)
         job.run()
         assert (await stream.completed(4)).served.attempts == 1
-        assert harness.metric("offer_timeouts_total") == 0
+        assert harness.metric("attempts_total", outcome="timed-out") == 0
 
 
 async def test_state_machine_crash_stops_the_service() -> None:

@@ -6,14 +6,12 @@ starts with a submission. If it closes before the request finishes, that request
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from segue.controller.errors import WireError
 from segue.controller.protocol import CancelRequest, Delivery, Submission, TokensDelivery
 from segue.controller.wire.codec import AttachCodec
 from segue.controller.wire.merging import merge_deliveries
-from segue.counters import counter, gauge
 from segue.service.logs import get_logger
 from segue.tunnel import (
     Carrier,
@@ -40,30 +38,17 @@ class _RouteSink:
 
     def __init__(self, route: Route, codec: AttachCodec) -> None:
         self._route, self._codec = route, codec
-        self.finished = False
-        """Whether the request's final delivery was sent."""
 
     def deliver(self, delivery: Delivery) -> None:
         """Queue a delivery. If the queue overflows, the tunnel closes the route, which cancels the request."""
-        terminal = not isinstance(delivery, TokensDelivery)
-        self.finished = self.finished or terminal
         try:
             self._route.post(self._codec.encode(delivery))
         except RouteClosedError:
             return
         except PayloadTooLargeError:
             self._route.close(CloseReason.PROTOCOL, "a delivery exceeds the tunnel's frame size")
-        if terminal:
+        if not isinstance(delivery, TokensDelivery):
             self._route.close(CloseReason.DONE)
-
-
-@dataclass
-class AttachCounters:
-    """Exported as `segue_router_attach_*`."""
-
-    tunnels: int = gauge("Open tunnels from ingresses")
-    refused: int = counter("Submissions refused during shutdown")
-    slow: int = counter("Requests dropped because their ingress read too slowly")
 
 
 class AttachServer:
@@ -73,7 +58,6 @@ class AttachServer:
         self, registry: Registry, requests: ActiveRequests, spawn: Spawn, config: TunnelConfig | None = None
     ) -> None:
         self.codec = AttachCodec()
-        self.counters = AttachCounters()
         self._registry = registry
         self._requests = requests
         self._spawn = spawn
@@ -86,7 +70,6 @@ class AttachServer:
         handlers = Handlers(merge=merge_deliveries, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
         tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers, self._config)
         self._tunnels[tunnel.tunnel_id] = tunnel
-        self.counters.tunnels = len(self._tunnels)
         log.info("ingress connected", peer=tunnel.peer)
         if self._draining:
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
@@ -94,7 +77,6 @@ class AttachServer:
             await serve_tunnel(tunnel, context)
         finally:
             self._tunnels.pop(tunnel.tunnel_id, None)
-            self.counters.tunnels = len(self._tunnels)
 
     def drain(self) -> None:
         """Refuse new requests, which ingresses then send to another router, and close each tunnel once it is idle."""
@@ -116,7 +98,6 @@ class AttachServer:
 
     def _on_route_opened(self, route: Route, payload: bytes) -> None:
         if self._draining:
-            self.counters.refused += 1
             route.close(CloseReason.SHUTDOWN, "the router is shutting down")
             return
         try:
@@ -128,21 +109,18 @@ class AttachServer:
             self.codec.counts["out-of-place"] += 1
             route.close(CloseReason.PROTOCOL, "the first message on a route must be a submission")
             return
-        sink = _RouteSink(route, self.codec)
         route.on_closed = self._on_route_closed
-        origin = self._requests.submit(message, sink, route.tunnel_id)
-        self._spawn(self._watch_for_cancel(route, origin, sink), "request cancel watcher")
+        origin = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
+        self._spawn(self._watch_for_cancel(route, origin), "request cancel watcher")
 
-    async def _watch_for_cancel(self, route: Route, origin: int, sink: _RouteSink) -> None:
+    async def _watch_for_cancel(self, route: Route, origin: int) -> None:
         """Cancel the request when the ingress sends a cancel message or the route closes."""
         try:
             while True:
                 try:
                     payload = await route.receive()
                     message = self.codec.decode(payload)
-                except RouteClosedError as error:
-                    if not sink.finished and error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
-                        self.counters.slow += 1
+                except RouteClosedError:
                     return
                 except WireError as error:
                     route.close(CloseReason.PROTOCOL, str(error))

@@ -16,7 +16,7 @@ from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.wire.convert import from_proto
-from segue.counters import counter, gauge
+from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.watch import watch_forever
@@ -28,13 +28,9 @@ log = get_logger(__name__)
 
 @dataclass
 class EndpointMapCounters:
-    """Exported as `segue_router_map_*`."""
+    """Exported as `segue_router_*`."""
 
-    endpoints: int = gauge("Worker endpoints in the endpoint map")
-    revision: int = gauge("etcd revision of the endpoint map")
-    connected: int = gauge("1 while the endpoint watch is connected to the catalog")
-    received: int = counter("Endpoint maps received")
-    losses: int = counter("Times that the endpoint watch ended or failed to connect")
+    catalog_connected: int = gauge("1 while the endpoint watch is connected to the catalog")
 
 
 class EndpointMap:
@@ -43,15 +39,13 @@ class EndpointMap:
     def __init__(self, channel: grpc.aio.Channel, target: str) -> None:
         self.counters = EndpointMapCounters()
         self.endpoints: tuple[Endpoint, ...] = ()
+        self.revision = 0
+        """The map's etcd revision, or 0 before the first map."""
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._target = target
         self._received = asyncio.Event()
-        self._last_error = "no response"
-
-    @property
-    def revision(self) -> int:
-        """The map's etcd revision, or 0 before the first map."""
-        return self.counters.revision
+        self._outage: str | None = None
+        """Why the watch last failed, until it delivers a map again."""
 
     async def wait_first(self, timeout_s: float) -> None:
         """Wait for the first map.
@@ -64,7 +58,7 @@ class EndpointMap:
                 await self._received.wait()
         except TimeoutError:
             raise StartError(
-                f"catalog unavailable at {self._target} after {timeout_s:g} s ({self._last_error})",
+                f"catalog unavailable at {self._target} after {timeout_s:g} s ({self._outage or 'no response'})",
                 remedy="start the catalog first, or correct the setting `catalog`",
             ) from None
 
@@ -83,22 +77,19 @@ class EndpointMap:
         )
 
     def _store(self, message: registration_pb2.EndpointMap) -> None:
-        counters = self.counters
-        if counters.losses and not counters.connected:
+        if self._outage is not None:
             log.info("endpoint watch reconnected", revision=message.revision)
-        if message.revision < counters.revision:
+        if message.revision < self.revision:
             # A catalog replica may lag. That is harmless, since missing workers keep their tunnels for a grace period.
-            log.warning("endpoint map is older than the last one", revision=message.revision, last=counters.revision)
+            log.warning("endpoint map is older than the last one", revision=message.revision, last=self.revision)
         self.endpoints = tuple(from_proto(Endpoint, endpoint) for endpoint in message.endpoints)
-        counters.endpoints = len(self.endpoints)
-        counters.revision = message.revision
-        counters.connected = 1
-        counters.received += 1
+        self.revision = message.revision
+        self._outage = None
+        self.counters.catalog_connected = 1
         self._received.set()
 
     def _on_disconnect(self, reason: str) -> None:
-        if self.counters.connected or not self.counters.losses:  # Log once per outage.
+        if self._outage is None:  # Log once per outage.
             log.warning("catalog unavailable; keeping the last endpoint map", catalog=self._target, reason=reason)
-        self._last_error = reason
-        self.counters.connected = 0
-        self.counters.losses += 1
+        self._outage = reason
+        self.counters.catalog_connected = 0

@@ -16,11 +16,11 @@ from cachetools import LRUCache
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Model
 from segue.controller.wire.convert import from_proto
-from segue.counters import counter, gauge
 from segue.service.logs import get_logger
 from segue_router.clock import Spawn
 
 _RPC_TIMEOUT_S = 2.0
+_REFRESH_INTERVAL_S = 5.0
 _MAX_ENTRIES = 1_024
 _IDLE_TTL_S = 600.0
 _NEGATIVE_TTL_S = 1.0  # How long an unknown name or a failed fetch is cached.
@@ -34,15 +34,6 @@ class ModelUnresolvedError(Exception):
     """The model name is not cached and the catalog is unavailable."""
 
 
-@dataclass
-class ResolverCounters:
-    """Exported as `segue_router_model_names_*`."""
-
-    cached: int = gauge("Model names in the cache")
-    fetches: int = counter("ResolveName calls to the catalog")
-    failures: int = counter("Failed ResolveName calls")
-
-
 @dataclass(slots=True)
 class _Entry:
     models: tuple[Model, ...] | None  # None if no fetch has succeeded; empty if the name is unknown.
@@ -53,12 +44,8 @@ class _Entry:
 class ModelResolver:
     """A cache of `Catalog.ResolveName`. It calls `on_change` when a cached name's variants change."""
 
-    def __init__(
-        self, channel: grpc.aio.Channel, refresh_s: float, spawn: Spawn, on_change: Callable[[], None]
-    ) -> None:
-        self.counters = ResolverCounters()
+    def __init__(self, channel: grpc.aio.Channel, spawn: Spawn, on_change: Callable[[], None]) -> None:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-        self._refresh_s = refresh_s
         self._spawn = spawn
         self._on_change = on_change
         self._entries: dict[str, _Entry] = {}
@@ -95,7 +82,7 @@ class ModelResolver:
         """Periodically refresh the names in use and evict idle ones, until cancelled."""
         while True:
             unresolved = any(entry.models is None for entry in self._entries.values())
-            interval_s = _UNRESOLVED_RETRY_S if unresolved else self._refresh_s
+            interval_s = _UNRESOLVED_RETRY_S if unresolved else _REFRESH_INTERVAL_S
             try:
                 async with asyncio.timeout(interval_s * random.uniform(0.7, 1.3)):  # noqa: S311
                     await self._refresh_requested.wait()
@@ -108,7 +95,6 @@ class ModelResolver:
                     self._entries.pop(name, None)
                     continue
                 await self._fetch_shared(name)
-            self.counters.cached = len(self._entries)
 
     async def _fetch_shared(self, name: str) -> None:
         """Fetch a name, or join the fetch that is already in flight for it."""
@@ -120,7 +106,6 @@ class ModelResolver:
         await asyncio.wait({task})
 
     async def _fetch(self, name: str) -> None:
-        self.counters.fetches += 1
         loop = asyncio.get_running_loop()
         previous = self._entries.get(name)
         try:
@@ -132,7 +117,6 @@ class ModelResolver:
             if error.code() in _UNKNOWN_NAME_CODES:
                 models = ()
             else:
-                self.counters.failures += 1
                 log.debug("catalog unavailable", code=error.code().name, detail=error.details())
                 if previous is not None and previous.models is not None:
                     return

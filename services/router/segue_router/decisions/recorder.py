@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-
-from segue.controller.router.effects import Decision, RecordDecision
+from segue.controller.router.effects import RecordDecision
 from segue.service.logs import get_logger
 from segue_router.decisions.writer import DecisionWriter
 from segue_router.metrics import RouterMetrics
@@ -13,17 +11,15 @@ log = get_logger(__name__)
 
 
 class DecisionRecorder:
-    """Handles the router machine's `RecordDecision` effects. `newest` keeps the last `max_kept` for tests."""
+    """Handles the router machine's `RecordDecision` effects."""
 
-    def __init__(self, max_kept: int, metrics: RouterMetrics, writer: DecisionWriter) -> None:
-        self.newest: deque[Decision] = deque(maxlen=max_kept)
+    def __init__(self, metrics: RouterMetrics, writer: DecisionWriter) -> None:
         self._metrics = metrics
         self._writer = writer
 
     def record(self, effect: RecordDecision) -> None:
         """Record one plan and the outcome of its attempts."""
         decision = effect.decision
-        self.newest.append(decision)
         self._metrics.record_decision(decision)
         self._writer.add(decision)
         last = decision.attempts[-1]

@@ -18,11 +18,12 @@ import grpc
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, decisions_pb2
 from segue.controller.router.effects import Decision
-from segue.counters import counter, gauge
+from segue.counters import counter_by
 from segue.service.logs import get_logger
 from segue_router.clock import now_ms
 from segue_router.decisions.records import to_record
 
+_MAX_DELAY_S = 5.0  # How long a decision may be buffered. Each batch becomes an object in the bucket.
 _MAX_BATCH_RECORDS = 500
 _MAX_BATCH_BYTES = 1 << 20  # The last record of a batch may exceed this.
 _MAX_QUEUED_CANDIDATES = 64_000  # About 50 MiB.
@@ -35,14 +36,13 @@ log = get_logger(__name__)
 
 @dataclass
 class WriterCounters:
-    """The writer's metrics."""
+    """Exported as `segue_router_*`."""
 
-    waiting: int = gauge("Decisions waiting to be written")
-    appended: int = counter("Decisions stored by the catalog")
-    batches: int = counter("Batches of decisions stored by the catalog")
-    dropped: int = counter("Decisions lost to a full queue or at shutdown")
-    refused: int = counter("Decisions that the catalog rejected as malformed")
-    failures: int = counter("Failed batch writes that were retried")
+    decisions: dict[str, int] = counter_by(
+        "result",
+        ("appended", "dropped", "refused"),
+        "Decision records that the catalog stored, that were lost to a full queue or at shutdown, or that it rejected",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +59,13 @@ class DecisionWriter:
         channel: The connection to the catalog.
         router_id: Stored in each record.
         max_queued: Capacity of the queue; 0 disables writing.
-        interval_s: Maximum time that a decision is buffered before its batch is sent.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, router_id: str, max_queued: int, interval_s: float) -> None:
+    def __init__(self, channel: grpc.aio.Channel, router_id: str, max_queued: int) -> None:
         self.counters = WriterCounters()
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._router_id = router_id
         self._max_queued = max_queued
-        self._interval_s = interval_s
         self._queue: deque[_QueuedDecision] = deque()
         self._queued_candidates = 0
         self._batch: list[decisions_pb2.DecisionRecord] = []
@@ -80,13 +78,12 @@ class DecisionWriter:
         if not self._max_queued:
             return
         decided_unix_ms = round(time.time() * 1_000 - (now_ms() - decision.decided_ms))
-        due_s = asyncio.get_running_loop().time() + self._interval_s
+        due_s = asyncio.get_running_loop().time() + _MAX_DELAY_S
         self._queue.append(_QueuedDecision(decision, due_s, decided_unix_ms))
         self._queued_candidates += len(decision.ranked)
         while len(self._queue) > self._max_queued or self._queued_candidates > _MAX_QUEUED_CANDIDATES:
             self._pop_oldest()
-            self.counters.dropped += 1
-        self._update_gauge()
+            self.counters.decisions["dropped"] += 1
         if len(self._queue) == 1 or len(self._queue) >= _MAX_BATCH_RECORDS:
             self._wake.set()
 
@@ -109,13 +106,12 @@ class DecisionWriter:
                 await self._done.wait()
         except TimeoutError:
             unwritten = len(self._batch) + len(self._queue)
-            self.counters.dropped += unwritten
+            self.counters.decisions["dropped"] += unwritten
             log.warning("dropping decision records at shutdown: the catalog did not respond", decisions=unwritten)
             self._batch = []
             self._queue.clear()
             self._queued_candidates = 0
         self._max_queued = 0
-        self._update_gauge()
 
     async def _wait_for_batch(self) -> bool:
         """Wait until a batch is full, due or being flushed. Return whether there is anything to write."""
@@ -142,16 +138,13 @@ class DecisionWriter:
             await self._stub.AppendDecisions(request, timeout=_RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             if error.code() not in _PERMANENT_ERRORS:
-                self.counters.failures += 1
                 log.debug("writing decision records failed; retrying", code=error.code().name, detail=error.details())
                 return False
-            self.counters.refused += len(request.records)
+            self.counters.decisions["refused"] += len(request.records)
             log.error("the catalog rejected decision records", decisions=len(request.records), detail=error.details())
         else:
-            self.counters.appended += len(request.records)
-            self.counters.batches += 1
+            self.counters.decisions["appended"] += len(request.records)
         self._batch = []
-        self._update_gauge()
         return True
 
     async def _back_off(self, failures: int) -> None:
@@ -167,6 +160,3 @@ class DecisionWriter:
         queued = self._queue.popleft()
         self._queued_candidates -= len(queued.decision.ranked)
         return queued
-
-    def _update_gauge(self) -> None:
-        self.counters.waiting = len(self._queue) + len(self._batch)

@@ -101,9 +101,6 @@ class Assignments:
         self._heartbeat_order = heartbeat_order
         self._active: dict[AssignmentId, _Assignment] = {}
 
-    def __len__(self) -> int:
-        return len(self._active)
-
     def offer(self, effect: SendOffer) -> None:
         """Start sending an offer. A failure to send it is reported as `RouteDropped`."""
         offer = effect.offer

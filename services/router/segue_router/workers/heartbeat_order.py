@@ -33,9 +33,6 @@ class HeartbeatOrder:
         self._registry = registry
         self._waiters: dict[str, list[_Waiter]] = {}
 
-    def __len__(self) -> int:
-        return sum(map(len, self._waiters.values()))
-
     def call_after(self, worker: str, epoch: int, sequence: int, callback: Callable[[], None]) -> None:
         """Call `callback` after heartbeat `sequence` of a worker process, or now if that has already arrived."""
         if not self._is_outstanding(worker, epoch, sequence):

@@ -96,7 +96,6 @@ async def test_slow_reader_loses_only_its_own_route() -> None:
         await other.completed(40)
         await harness.wait_idle()
         assert slow.tunnel.closed is None
-        assert harness.metric("attach_slow_total") == 1
 
 
 async def test_resubmission_continues_after_the_delivered_tokens() -> None:
@@ -163,8 +162,8 @@ async def test_route_must_start_with_a_submission() -> None:
         stream.route.try_send(codec.encode(future))
         await stream.completed(4)
         for reason, times in (("malformed", 1), ("unknown-type", 2)):
-            assert harness.metric("wire_total", peer="ingress", reason=reason) == times
-        assert harness.metric("wire_total", peer="ingress", reason="out-of-place") >= 2
+            assert harness.metric("ignored_messages_total", peer="ingress", reason=reason) == times
+        assert harness.metric("ignored_messages_total", peer="ingress", reason="out-of-place") >= 2
         assert harness.ingress.tunnel.closed is None
 
 

@@ -51,7 +51,7 @@ async def test_offer_lists_the_stored_chunks_to_restore() -> None:
         await run_request(harness)
         assert len(harness.catalog.lookups) == 1
         assert harness.metric("lookups_total", result="in_time") == 1
-        assert harness.metric("fact_cache_entries") == 3
+        assert len(harness.router.lookups.cache) == 3
 
 
 async def test_resident_prefix_skips_the_lookup() -> None:
@@ -208,16 +208,16 @@ async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_wo
 
 
 async def test_model_names_are_refreshed_in_the_background() -> None:
-    async with running(Job.run, models_refresh_s=0.05) as harness:
+    async with running(Job.run) as harness:
         end = await (await harness.ingress.submit(request(model="later"))).end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.NOT_FOUND
         harness.catalog.names["later"] = harness.catalog.names["m"]
-        fetches = harness.metric("model_names_fetches_total")
-        await eventually(lambda: harness.metric("model_names_fetches_total") > fetches + 1, "model names refreshed")
+        fetches = harness.catalog.resolves
+        await eventually(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
         await (await harness.ingress.submit(request(model="later"))).completed(4)
         del harness.catalog.names["later"]
-        fetches = harness.metric("model_names_fetches_total")
-        await eventually(lambda: harness.metric("model_names_fetches_total") > fetches + 2, "model names refreshed")
+        fetches = harness.catalog.resolves
+        await eventually(lambda: harness.catalog.resolves > fetches + 2, "model names refreshed")
         await asyncio.sleep(0)
         gone = await (await harness.ingress.submit(request(model="later"))).end()
         assert isinstance(gone, ErrorDelivery) and gone.code is StatusCode.NOT_FOUND

@@ -15,7 +15,7 @@ async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
         worker = harness.worker
         await harness.catalog.remove("w0")
         await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") > 0, "an empty map is not taken")
-        assert harness.metric("map_endpoints") == 0
+        assert harness.router.endpoints.endpoints == ()
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.put(worker.endpoint)
         await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") == 0, "listed again")
@@ -137,7 +137,7 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
     async with running(Job.run) as harness:
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.stop()
-        await eventually(lambda: harness.metric("map_connected") == 0, "stream ended")
+        await eventually(lambda: harness.metric("catalog_connected") == 0, "stream ended")
         for _ in range(3):
             await (await harness.ingress.submit()).completed(4)
         # A request for an uncached model name waits for the catalog.

@@ -95,7 +95,9 @@ async def test_address_reused_by_another_service_gets_no_tunnel(authority: Pki) 
 async def test_direct_call_verifies_the_role(authority: Pki, role: Role, served: bool) -> None:
     async with (
         direct_only_worker(authority(role)) as (worker, address),
-        running(pool={"no_coverage": "direct"}, max_attempts=2, identity=authority, offer_timeout_ms=20_000) as harness,
+        running(
+            pool={"no_coverage": "direct"}, knobs={"max_attempts": 2}, identity=authority, offer_timeout_ms=20_000
+        ) as harness,
     ):
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])

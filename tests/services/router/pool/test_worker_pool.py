@@ -109,7 +109,7 @@ async def test_worker_crash_counts_once_although_its_tunnels_break_separately() 
         resumed.run()
         assert (await stream.completed(6)).served.attempts == 2
         assert harness.metric("worker_losses_total", loss="process") == 1
-        assert [decision.attempts[-1].outcome for decision in harness.router.decisions.newest] == [
+        assert [decision.attempts[-1].outcome for decision in harness.decisions] == [
             Outcome.WORKER_LOST,
             Outcome.COMPLETED,
         ]
@@ -154,7 +154,7 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
             order.timeout_s = 0.01
         job[1].result(heartbeat=worker._sequence + 1)
         if event != "nothing":
-            await eventually(lambda: len(order) == 1, "the result is held back")
+            await eventually(lambda: sum(map(len, order._waiters.values())) == 1, "the result is held back")
             assert harness.metric("requests_total", outcome="completed") == 0
         if event == "the heartbeat":
             worker.send_heartbeat()
@@ -168,7 +168,7 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
         elif event == "the loss of the process":
             await worker.kill()
         assert (await job[0].completed(1)).served.attempts == 1
-        assert not len(order)
+        assert not any(order._waiters.values())
 
 
 async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:

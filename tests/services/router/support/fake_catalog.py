@@ -31,6 +31,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self.names: dict[str, list[registration_pb2.Model]] = {"m": [model()]}
         self.endpoints: dict[str, registration_pb2.Endpoint] = {}
         self.chunks: dict[str, chunks_pb2.ChunkEntry] = {}
+        self.resolves = 0
+        """The number of ResolveName calls."""
         self.lookups: list[chunks_pb2.LookupRequest] = []
         self.lookup_gate = asyncio.Event()
         """Clear this to block lookups."""
@@ -63,6 +65,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
     async def ResolveName(
         self, request: registration_pb2.ResolveNameRequest, context: grpc.aio.ServicerContext
     ) -> object:
+        self.resolves += 1
         if request.name not in self.names:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such name")
         return registration_pb2.ResolveNameResponse(models=self.names[request.name], revision=self.revision)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 
@@ -22,7 +23,7 @@ from segue.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from segue.controller.router.effects import TimerKind
+from segue.controller.router.effects import Decision, TimerKind
 from segue.controller.wire.codec import AttachCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
@@ -30,6 +31,7 @@ from segue.service.lifecycle import Service
 from segue.service.transport import Transport
 from segue.tunnel import ChannelLimits, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
 from segue.tunnel.grpc_carrier import dial
+from segue_router.catalog import model_resolver
 from segue_router.clock import now_ms
 from segue_router.server import Router
 from segue_router.settings import RouterSettings
@@ -159,6 +161,8 @@ class Harness:
     ingress: Ingress
     stub: Any
     target: str
+    decisions: list[Decision]
+    """The routing decisions that the router has recorded."""
 
     @property
     def worker(self) -> ScriptedWorker:
@@ -218,14 +222,29 @@ class Harness:
     async def wait_idle(self) -> None:
         """Wait for all requests to end, and check that they left no state behind."""
         router = self.router
-        await eventually(lambda: not len(router.requests) and not len(router.assignments), "requests and assignments")
+        await eventually(
+            lambda: not len(router.requests) and not router.assignments._active, "requests and assignments"
+        )
         await router.ingress_routes.wait_idle(TIMEOUT_S)
         await router.worker_routes.wait_idle(TIMEOUT_S)
-        assert (
-            len(router.machine) == router.machine.waiting == router.interpreter.pending_timers == len(router.spans) == 0
-        )
+        assert len(router.machine) == router.machine.waiting == len(router.interpreter._timers) == 0
+        spans = router.spans
+        assert not (spans._requests or spans._contexts or spans._offers or spans._accepted)
         for view in router.monitor.fleet.views().values():
             assert not [load for load in view.assumed_loads.values() if load.accepted_ms is None]
+
+
+def _collect_decisions(router: Router) -> list[Decision]:
+    """Return a list that receives each decision on its way to the writer."""
+    decisions: list[Decision] = []
+    write = router.decision_writer.add
+
+    def add(decision: Decision) -> None:
+        decisions.append(decision)
+        write(decision)
+
+    router.decision_writer.add = add  # type: ignore[method-assign]
+    return decisions
 
 
 async def shut_down(service: Service, drain: bool = True) -> None:
@@ -246,9 +265,13 @@ async def running(
     timeout_s: float = 100,
     epoch: int = 1,
     identity: Identity = plain,
+    knobs: Mapping[str, Any] | None = None,
     **overrides: Any,
 ) -> AsyncIterator[Harness]:
-    """Start a router with one worker (w0, w1, ...) per script. `overrides` are router settings."""
+    """Start a router with one worker (w0, w1, ...) per script.
+
+    `overrides` are router settings, and `knobs` are `RouterKnobs` that have no setting.
+    """
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(timeout_s))
         loop_errors: list[dict[str, Any]] = []
@@ -270,7 +293,6 @@ async def running(
             "tls_key_file": transport.key_file,
             "tls_ca_file": transport.ca_file,
             "catalog": catalog.address,
-            "models_refresh_s": 0.2,
             # Tests trigger these timeouts explicitly, so a slow machine must not.
             "heartbeat_expiry_s": 600.0,
             "offer_timeout_ms": 60_000,
@@ -280,14 +302,18 @@ async def running(
         }
         settings = RouterSettings(**fields)
         service = Service(settings, await stack.enter_async_context(asyncio.TaskGroup()))
-        router = Router(settings, service, TUNNEL_CONFIG)
+        stack.enter_context(patch.object(model_resolver, "_REFRESH_INTERVAL_S", 0.2))
+        router_knobs = replace(settings.router_knobs(), **(knobs or {}))
+        with patch.object(RouterSettings, "router_knobs", return_value=router_knobs):
+            router = Router(settings, service, TUNNEL_CONFIG)
+        decisions = _collect_decisions(router)
         await router.start()
         try:
             channel = open_channel(service.target, identity(Role.OPERATOR), Role.ROUTER)
             stack.push_async_callback(channel.close, None)
             ingress = await stack.enter_async_context(ingress_to(service.target, transport=identity(Role.INGRESS)))
             stub: Any = router_pb2_grpc.RouterStub(channel)
-            harness = Harness(router, service, catalog, workers, ingress, stub, service.target)
+            harness = Harness(router, service, catalog, workers, ingress, stub, service.target, decisions)
             await harness.wait_for_heartbeats(*workers)
             if "pool" not in overrides:
                 tunnels = len(workers) * settings.pool.writers_per_endpoint

@@ -51,18 +51,16 @@ async def test_successful_request_is_delivered_and_measured() -> None:
         await harness.wait_idle()
         assert harness.worker.jobs[0].closed is not None and harness.worker.jobs[0].closed.reason is CloseReason.DONE
         assert not harness.worker.jobs[0].cancelled.is_set()
-        decision = harness.router.decisions.newest[-1]
+        decision = harness.decisions[-1]
         assert [record.outcome for record in decision.attempts] == [Outcome.COMPLETED]
         assert decision.attempts[0].measured_ttft_ms is not None
         assert harness.metric("requests_total", outcome="completed") == 1
         assert harness.metric("attempts_total", outcome="completed") == 1
-        assert harness.metric("offers_total") == 1
-        for kind in ("predicted", "measured"):
-            assert harness.metric("ttft_seconds_count", kind=kind, tier="none") == 1
+        assert len(harness.worker.jobs) == 1
+        assert harness.metric("ttft_seconds_count", tier="none") == 1
         assert harness.metric("ttft_error_ratio_count", tier="none") == 1
         error_ms = abs(decision.attempts[0].predicted_ttft_ms - decision.attempts[0].measured_ttft_ms)
-        assert harness.metric("ttft_error_seconds_sum", tier="none") == error_ms / 1_000
-        assert harness.metric("plan_seconds_count") == harness.metric("rank_seconds_count") == 1
+        assert harness.metric("ttft_error_ratio_sum", tier="none") == error_ms / decision.attempts[0].measured_ttft_ms
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 2, "two tunnels")
         assert harness.metric("workers") == 1
 
@@ -108,7 +106,7 @@ async def test_late_acceptance_after_a_timeout_is_ignored_and_cancelled() -> Non
         # The result closes the late attempt's route without waiting for the linger timer.
         late.result(ResultStatus.CANCELLED)
         await harness.wait_idle()
-        assert harness.metric("offer_timeouts_total") == 1
+        assert harness.metric("attempts_total", outcome="timed-out") == 1
 
 
 async def test_worker_crash_before_the_first_token_is_retried() -> None:
@@ -169,7 +167,7 @@ async def test_two_crashes_fail_the_request_and_quarantine_its_prompt() -> None:
 
 
 async def test_resume_keeps_the_model_variant() -> None:
-    async with running(None, None, None, models_refresh_s=0.05) as harness:
+    async with running(None, None, None) as harness:
         first, other_variant, same_variant = harness.workers
         other_variant.heartbeat = replace(other_variant.heartbeat, models=("cd" * 32,))
         await prefer(harness, first)
@@ -181,8 +179,8 @@ async def test_resume_keeps_the_model_variant() -> None:
         await stream.until(1)
         await prefer(harness, other_variant)
         harness.catalog.names["m"] = [model("cd" * 32)]
-        fetches = harness.metric("model_names_fetches_total")
-        await eventually(lambda: harness.metric("model_names_fetches_total") > fetches + 1, "model names refreshed")
+        fetches = harness.catalog.resolves
+        await eventually(lambda: harness.catalog.resolves > fetches + 1, "model names refreshed")
         await first.kill()
         (await same_variant.next()).run()
         await stream.completed(4)
@@ -190,7 +188,7 @@ async def test_resume_keeps_the_model_variant() -> None:
 
 
 async def test_load_is_balanced_between_heartbeats() -> None:
-    async with running(None, None, max_inflight_offers=40) as harness:
+    async with running(None, None, knobs={"max_inflight_offers": 40}) as harness:
         # Assumed load drains in real time, so each prompt must take far longer than this test.
         slow_prefill = (PrefillCost(100_000, 1_000.0),)
         for worker in harness.workers:
@@ -208,7 +206,7 @@ async def test_load_is_balanced_between_heartbeats() -> None:
 
 
 async def test_unanswered_offers_per_worker_are_limited() -> None:
-    async with running(None, max_inflight_offers=3) as harness:
+    async with running(None, knobs={"max_inflight_offers": 3}) as harness:
         streams = [await harness.ingress.submit(request(40, 2)) for _ in range(20)]
         machine, answered = harness.router.machine, 0
         while answered < 20:
@@ -245,7 +243,7 @@ async def test_offer_closed_before_sending_is_never_sent() -> None:
         assignments.offer(SendOffer("w0", offer))
         assignments.close(CloseRoute("w0", offer.assignment))
         await (await harness.ingress.submit()).completed(4)
-        assert len(harness.worker.jobs) == 1 and len(assignments) == 0
+        assert len(harness.worker.jobs) == 1 and not assignments._active
 
 
 async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
@@ -319,8 +317,8 @@ async def test_malformed_messages_are_counted_and_cost_one_attempt() -> None:
         )  # Its epoch 0 is outdated.
         await eventually(
             lambda: (
-                harness.metric("wire_total", peer="worker", reason="malformed") == 2
-                and harness.metric("rejected_heartbeats_total", reason="old-epoch") == 1
+                harness.metric("ignored_messages_total", peer="worker", reason="malformed") == 2
+                and harness.metric("ignored_messages_total", peer="worker", reason="old-epoch") == 1
             ),
             "counted",
         )
@@ -331,7 +329,7 @@ async def test_without_a_worker_a_request_waits_for_one() -> None:
     async with running() as harness:
         stream = await harness.ingress.submit()
         await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
-        assert harness.metric("queue_length") == harness.metric("active", phase="waiting") == 1
+        assert harness.metric("num_requests_waiting") == harness.metric("active", phase="waiting") == 1
         listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest())
         assert (listed.waiting, listed.held) == (1, 0)
         async with scripted_worker("late", Job.run) as late:
