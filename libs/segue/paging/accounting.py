@@ -22,7 +22,7 @@ from segue.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservati
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import PageCopy
 
-# Overflow is harmless: the checkpointer also notices an eviction when it tries to lease the pages.
+# Overflow is harmless: the checkpointer also notices an eviction when it tries to capture the pages.
 _MAX_EVICTED_RANGES = 4_096
 
 

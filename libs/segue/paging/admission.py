@@ -256,7 +256,7 @@ class Admission:
         yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
         short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
         for sequence in sequences:
-            if sequence.pending_checkpoints and sequence.reservation is None and sequence.lease is None:
+            if sequence.pending_checkpoints and sequence.reservation is None and sequence.capture is None:
                 yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
         yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
 

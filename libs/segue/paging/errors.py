@@ -33,7 +33,7 @@ class UnknownReservationError(KeyError):
 
 
 class PageStateError(AssertionError):
-    """An operation is not allowed in the current state of a page, reservation or lease."""
+    """An operation is not allowed in the current state of a page, reservation or capture."""
 
 
 class IntegrityError(AssertionError):

@@ -27,14 +27,14 @@ def _check_pages(accounting: PageAccounting, group_id: int) -> Iterator[str]:
     protected_refs = Counter(
         page for sequence in sequences if sequence.protected for page in sequence.mapped_pages(group_id)
     )
-    leased = [
+    captured = [
         part
         for sequence in sequences
-        if sequence.lease
-        for part in sequence.lease.groups
+        if sequence.capture
+        for part in sequence.capture.groups
         if part.group == allocator.group
     ]
-    pins = Counter(page for part in leased for page in part.pages)
+    pins = Counter(page for part in captured for page in part.pages)
     spares: Counter[int] = Counter()
     for reservation in accounting.reservations.values():
         spares.update(reservation.spare[group_id])

@@ -9,7 +9,7 @@ One assignment makes these calls:
     release                                     frees the unused pages
 
 The computed tokens stay cached as a `CachedSequence` until they are evicted. `append_tokens` and `release` announce the
-ranges that are ready to be stored. The checkpointer may `lease` each range to copy it, and must `settle_checkpoint` it.
+ranges that are ready to be stored. The checkpointer may capture each range, and must `settle_checkpoint` it.
 
 The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
 lock and does no I/O. Times are seconds on any monotonic clock.
@@ -34,7 +34,7 @@ from segue.paging.integrity import find_inconsistencies
 from segue.paging.prefix_cache import PrefixChanges
 from segue.paging.ranges import CheckpointRange
 from segue.paging.restore import RestoreTracker
-from segue.paging.sequence import CachedSequence, Lease, Reservation
+from segue.paging.sequence import CachedSequence, Capture, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages, GroupPages, JobStart
 
@@ -231,18 +231,18 @@ class PagePool:
 
     # --- Checkpoints ---
 
-    def lease(self, token_range: CheckpointRange) -> Lease | None:
-        """Pin the pages of a pending range until `end_lease`. Return None if it was evicted, superseded or settled.
+    def begin_capture(self, token_range: CheckpointRange) -> Capture | None:
+        """Pin the pages of a pending range until `end_capture`. Return None if it was evicted, superseded or settled.
 
         Raises:
-            PageStateError: If the sequence already has a lease. Reservations leave room for only one.
+            PageStateError: If the sequence already has a capture. Reservations leave room for only one.
         """
         with self._lock:
             sequence, start, end = self._sequence_of_pending(token_range), token_range.start, token_range.end
             if sequence is None or sequence.end < end:
                 return None
-            if sequence.lease is not None:
-                raise PageStateError(f"sequence {sequence.id} is already leased; end that lease first")
+            if sequence.capture is not None:
+                raise PageStateError(f"sequence {sequence.id} is already being captured; end that capture first")
             first, stop = start // self.sizes.page, self.sizes.num_pages(end)
             groups = tuple(
                 GroupPages(group.name, start, end, tuple(table[first:stop]))
@@ -252,20 +252,20 @@ class PagePool:
             for part in groups:
                 for page in part.pages:
                     self._accounting.pin(part.group, page)
-            sequence.lease = Lease(sequence, groups)
+            sequence.capture = Capture(sequence, groups)
             self._accounting.sync_protection(sequence)
-            return sequence.lease
+            return sequence.capture
 
-    def end_lease(self, lease: Lease) -> None:
-        """Unpin a lease's pages. A second call does nothing."""
+    def end_capture(self, capture: Capture) -> None:
+        """Unpin a capture's pages. A second call does nothing."""
         with self._lock:
-            if lease.sequence.lease is not lease:
+            if capture.sequence.capture is not capture:
                 return
-            lease.sequence.lease = None
-            for part in lease.groups:
+            capture.sequence.capture = None
+            for part in capture.groups:
                 for page in part.pages:
                     self._accounting.unpin(part.group, page)
-            self._accounting.sync_protection(lease.sequence)
+            self._accounting.sync_protection(capture.sequence)
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""

@@ -1,4 +1,4 @@
-"""The page pool's records: cached sequences, and the reservations and leases that use them.
+"""The page pool's records: cached sequences, and the reservations and captures that use them.
 
 Lists with one entry per layer group are indexed by `group_id`, the group's position in the model's layout.
 """
@@ -45,7 +45,7 @@ class CachedSequence:
         last_used_s: When a request last started or ended on this sequence.
         end: Number of computed tokens.
         reservation: The request that is extending the sequence, if any.
-        lease: The checkpoint that is reading its pages, if any.
+        capture: The checkpoint that is reading its pages, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
         protected: The value of `in_use` that the allocators' counts currently reflect.
         announced_end: End of the last full chunk that was announced for checkpointing, or was restored.
@@ -68,7 +68,7 @@ class CachedSequence:
     end: int = 0
 
     reservation: Reservation | None = None
-    lease: Lease | None = None
+    capture: Capture | None = None
     pending_copies: int = 0
     protected: bool = True
 
@@ -85,7 +85,7 @@ class CachedSequence:
     @property
     def in_use(self) -> bool:
         """Whether eviction is forbidden. Pending checkpoints do not count, or slow storage would block admission."""
-        return self.reservation is not None or self.lease is not None or self.pending_copies > 0
+        return self.reservation is not None or self.capture is not None or self.pending_copies > 0
 
     @property
     def known_end(self) -> int:
@@ -140,7 +140,7 @@ class Reservation:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Lease:
+class Capture:
     """Pages pinned while a checkpoint copies them. `groups` omits layer groups whose window has left the range."""
 
     sequence: CachedSequence

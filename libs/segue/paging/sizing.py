@@ -58,8 +58,8 @@ class PageSizes:
             return new_pages
         max_kept_tokens = -(-window // self.chunk) * self.chunk + self.chunk - 1  # See `first_kept_page`.
         peak_pages = self.num_pages(max_kept_tokens + self.step) + 1
-        leased_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
-        return min(new_pages, peak_pages + leased_pages)
+        pinned_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
+        return min(new_pages, peak_pages + pinned_pages)
 
 
 def window_start(window: int, position: int) -> int:

@@ -40,15 +40,15 @@ def test_pending_checkpoints_block_eviction_only_while_their_pages_are_copied() 
     engine.generate(ids(400), settle=False)
     pool, ranges = engine.pool, engine.checkpoints
     assert [(part.start, part.end, part.tail) for part in ranges] == [(0, 256, False), (256, 400, True)]
-    lease = pool.lease(ranges[0])
+    capture = pool.begin_capture(ranges[0])
     with pytest.raises(InsufficientPagesError, match="25 needed, 7 free, 0 evictable"):
         engine.reserve(ids(400), namespace=OTHER_TENANT)
-    pool.end_lease(lease)
+    pool.end_capture(capture)
     assert pool.pages()["w0"].evictable == 25
     assert engine.reserve(ids(400), namespace=OTHER_TENANT).end == 0
     assert pool.evicted_pages() == {"pressure": 25}
     assert pool.take_evicted() == ranges
-    assert pool.lease(ranges[1]) is None
+    assert pool.begin_capture(ranges[1]) is None
 
 
 @pytest.mark.parametrize("shared", [32, 40], ids=["whole pages", "partial page"])
@@ -137,9 +137,9 @@ def test_calls_out_of_order_are_rejected() -> None:
         job.pages.prepare(601)
     with pytest.raises(PageStateError, match="inside a page"):
         pool.plan_restore(job.assignment, stored_chain(ids(256)))
-    pool.lease(engine.checkpoints[0])
-    with pytest.raises(PageStateError, match="already leased"):
-        pool.lease(engine.checkpoints[1])
+    pool.begin_capture(engine.checkpoints[0])
+    with pytest.raises(PageStateError, match="already being captured"):
+        pool.begin_capture(engine.checkpoints[1])
     engine.release(job)
     with pytest.raises(UnknownReservationError):
         pool.release(job.assignment, 0.0)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from segue.controller.catalog_facts import ChunkEntry
 from segue.paging.errors import InsufficientPagesError
-from segue.paging.sequence import Lease, Namespace
+from segue.paging.sequence import Capture, Namespace
 from segue.paging.tables import ChunkPages
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, Job, Slot, ids, stored_chain
 
@@ -38,7 +38,7 @@ class Workload:
         self.pool = self.engine.pool
         self.counts: Counter[str] = Counter()
         self._long_prompts = long_prompts
-        self._leases: dict[Lease, list[list[Slot]]] = {}
+        self._captures: dict[Capture, list[list[Slot]]] = {}
         self._old_loads: list[tuple[Job, ChunkPages]] = []
 
     def run(self, num_actions: int) -> None:
@@ -52,8 +52,8 @@ class Workload:
                 (self.step, 16, jobs),
                 (self.cancel, 1, jobs),
                 (self.fork, 1, jobs),
-                (self.lease, 8, checkpoints),
-                (self.end_lease, 4, self._leases),
+                (self.begin_capture, 8, checkpoints),
+                (self.end_capture, 4, self._captures),
                 (self.settle, 6, checkpoints),
             ]
             self.rng.choice([action for action, weight, possible in actions if possible for _ in range(weight)])()
@@ -62,8 +62,8 @@ class Workload:
     def assert_no_leaks(self) -> None:
         while self.engine.jobs:
             self.cancel()
-        while self._leases:
-            self.end_lease()
+        while self._captures:
+            self.end_capture()
         self.engine.settle_all()
         self.pool.check_integrity()
         for pages in self.pool.pages().values():
@@ -154,38 +154,38 @@ class Workload:
 
     def checkpoint(self) -> None:
         """Make one checkpoint action, if any is possible."""
-        if self._leases and self.rng.random() < 0.3:
-            self.end_lease()
+        if self._captures and self.rng.random() < 0.3:
+            self.end_capture()
         elif self.engine.checkpoints:
-            self.rng.choice([self.lease, self.settle])()
+            self.rng.choice([self.begin_capture, self.settle])()
 
-    def lease(self) -> None:
+    def begin_capture(self) -> None:
         token_range = self.rng.choice(self.engine.checkpoints)
-        if not self._is_leased(token_range.sequence_id) and (lease := self.pool.lease(token_range)):
-            assert "w0" in {part.group for part in lease.groups}
-            self._leases[lease] = self._contents(lease)
-            for slots in self._leases[lease]:
+        if not self._is_being_captured(token_range.sequence_id) and (capture := self.pool.begin_capture(token_range)):
+            assert "w0" in {part.group for part in capture.groups}
+            self._captures[capture] = self._contents(capture)
+            for slots in self._captures[capture]:
                 assert [position for position, _ in slots] == list(range(token_range.start, token_range.end))
 
-    def end_lease(self) -> None:
-        lease = self.rng.choice(list(self._leases))
-        assert self._contents(lease) == self._leases.pop(lease), "leased pages were overwritten"
-        self.pool.end_lease(lease)
-        self.pool.end_lease(lease)
+    def end_capture(self) -> None:
+        capture = self.rng.choice(list(self._captures))
+        assert self._contents(capture) == self._captures.pop(capture), "pinned pages were overwritten"
+        self.pool.end_capture(capture)
+        self.pool.end_capture(capture)
 
     def settle(self) -> None:
         token_range, durable = self.rng.choice(self.engine.checkpoints), self.rng.random() < 0.5
-        if not self._is_leased(token_range.sequence_id):
+        if not self._is_being_captured(token_range.sequence_id):
             self.engine.checkpoints.remove(token_range)
             self.pool.settle_checkpoint(token_range, durable=durable)
             if not durable:
                 self.engine.checkpoints += self.pool.backfill(token_range)
 
-    def _is_leased(self, sequence_id: int) -> bool:
-        return any(lease.sequence.id == sequence_id for lease in self._leases)
+    def _is_being_captured(self, sequence_id: int) -> bool:
+        return any(capture.sequence.id == sequence_id for capture in self._captures)
 
-    def _contents(self, lease: Lease) -> list[list[Slot]]:
-        return [self.engine.read(part.group, part.pages, 0, part.end - part.start) for part in lease.groups]
+    def _contents(self, capture: Capture) -> list[list[Slot]]:
+        return [self.engine.read(part.group, part.pages, 0, part.end - part.start) for part in capture.groups]
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))

@@ -130,16 +130,16 @@ class KVCache:
 
     def begin_capture(self, token_range: CheckpointRange) -> Callable[[], None] | None:
         """Pin a range's pages for a copy to the host. Return the function that ends the copy, or None if evicted."""
-        lease = self._pool.lease(token_range)
-        if lease is None:
+        capture = self._pool.begin_capture(token_range)
+        if capture is None:
             return None
-        pages = lease.groups[0].pages
+        pages = capture.groups[0].pages
         self._checker.use(token_range.hash, pages)
 
         def end_capture() -> None:
             self._checker.check_contents(pages, token_range.tokens)
             self._checker.quiesced(token_range.hash)
-            self._pool.end_lease(lease)
+            self._pool.end_capture(capture)
 
         return end_capture
 

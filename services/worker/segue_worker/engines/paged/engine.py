@@ -234,13 +234,13 @@ class PagedEngine(Engine):
     # --- Checkpoint ---
 
     def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
-        lease = self.pool.lease(token_range)
-        if lease is None:
+        capture = self.pool.begin_capture(token_range)
+        if capture is None:
             return None
         try:
-            return {pages.group: self._read_pages(pages) for pages in lease.groups if pages.group not in skip_groups}
+            return {pages.group: self._read_pages(pages) for pages in capture.groups if pages.group not in skip_groups}
         finally:
-            self.pool.end_lease(lease)
+            self.pool.end_capture(capture)
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.pool.settle_checkpoint(token_range, durable=durable)
