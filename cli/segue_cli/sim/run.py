@@ -25,7 +25,7 @@ def run(
         str, typer.Argument(metavar="FILE|SCENARIO", help="A schedule file, or a scenario's name.")
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")] = False,
-    trace: Annotated[
+    log: Annotated[
         Path | None,
         typer.Option(metavar="FILE", callback=outputs.file, help="Write every event and effect to this file."),
     ] = None,
@@ -48,8 +48,8 @@ def run(
     failure = world.run()
     metrics = collect_metrics(world, failure)
     unmet = unmet_expectations(schedule.expect, metrics)
-    if trace is not None:
-        trace.write_text("".join(line + "\n" for line in world.log_lines()))
+    if log is not None:
+        log.write_text("".join(line + "\n" for line in world.log_lines()))
     if plot is not None:
         plots.draw_run(world, plot)
     if as_json:

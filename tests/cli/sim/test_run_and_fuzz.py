@@ -25,7 +25,7 @@ def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_run_reports_metrics_and_writes_the_event_log() -> None:
-    result = runner.invoke(app, "run router-loss --json --trace log.txt")
+    result = runner.invoke(app, "run router-loss --json --log log.txt")
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     assert report["violation"] is None and report["unmet"] == []
@@ -58,8 +58,8 @@ def test_missing_or_invalid_schedule_is_a_usage_error() -> None:
     [
         "fuzz --plot missing/f.png",
         "fuzz --save file/found",
-        "run drain --trace missing/log",
-        "run drain --trace .",
+        "run drain --log missing/log",
+        "run drain --log .",
         "run drain --plot p.txt",
         "trace dynamo_mooncake_trace_1000.jsonl --plot missing/t.png",
     ],
