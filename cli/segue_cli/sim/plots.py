@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from segue.simulation.fuzz.runner import SeedResult
-from segue.simulation.nodes.environment import Span
+from segue.simulation.nodes.environment import LaneSpan
 from segue.simulation.world import World
 
 _BINS = 60
@@ -65,9 +65,9 @@ def draw_fuzz(runs: Sequence[SeedResult], path: Path) -> None:
     _save(figure, path)
 
 
-def lanes(spans: Iterable[Span]) -> list[list[Span]]:
+def lanes(spans: Iterable[LaneSpan]) -> list[list[LaneSpan]]:
     """Arrange spans in the fewest rows in which they do not overlap."""
-    rows: list[list[Span]] = []
+    rows: list[list[LaneSpan]] = []
     for span in sorted(spans, key=lambda span: (span.start_ms, span.end_ms)):
         free = next((row for row in rows if row[-1].end_ms <= span.start_ms), None)
         if free is None:

@@ -10,7 +10,7 @@ Frozen (stored caches depend on it):
 - w is the raw hash H("weights", ...) over the tensors, sorted by name. Each tensor contributes its name, safetensors
   dtype, number of dimensions, each dimension, and the raw BLAKE3 hash of its little-endian bytes. The number of
   dimensions makes the flat sequence of fields unambiguous.
-- a and l are canonical JSON, and v is `Variant.text`.
+- a and l are canonical JSON, and v is `NumericVariant.text`.
 """
 
 import re
@@ -36,7 +36,7 @@ class TensorIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Variant:
+class NumericVariant:
     """The execution choices that affect a model's numerical results, such as `cpu.float32.none.paged.fp32.1`.
 
     No field may be "auto", because two workers could resolve it differently and still share a fingerprint.
@@ -92,7 +92,7 @@ def weights(tensors: Iterable[TensorIdentity]) -> str:
     return derive("weights", *fields).hex()
 
 
-def fingerprint(weights_id: str, arch: Mapping[str, JsonValue], layout: Layout, variant: Variant) -> str:
+def fingerprint(weights_id: str, arch: Mapping[str, JsonValue], layout: Layout, variant: NumericVariant) -> str:
     """Return the model fingerprint as 64 hex digits.
 
     Args:

@@ -28,7 +28,7 @@ from segue_catalog.facts.publish import Publisher
 from segue_catalog.facts.removals import RemovalWatcher
 from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
-from segue_catalog.facts.workers import WorkerRegistry
+from segue_catalog.facts.workers import WorkerRegistrar
 from segue_catalog.gc.collector import Collector, collect_periodically
 from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from segue_catalog.gc.run import GcPolicy
@@ -69,7 +69,7 @@ def create_servicer(
         keys=keys,
         store=store,
         metrics=metrics,
-        workers=WorkerRegistry(etcd, keys, lease_ttl_s=settings.lease_ttl_s, now_ms=now_ms),
+        workers=WorkerRegistrar(etcd, keys, lease_ttl_s=settings.lease_ttl_s, now_ms=now_ms),
         endpoint_watcher=endpoint_watcher,
         models=models,
         lookup=PrefixLookup(etcd, keys, metrics, claimed_volumes=claimed_volumes),

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from segue_ingress.anthropic.routes import ROUTES as ANTHROPIC_ROUTES
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Endpoint, Exchange, JsonResponse, new_request_id
-from segue_ingress.http.routes import Route, openapi_document
+from segue_ingress.http.routes import HttpRoute, openapi_document
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.limits import offload
 from segue_ingress.openai.routes import ROUTES as OPENAI_ROUTES
@@ -36,16 +36,16 @@ def build_app(api: ApiContext) -> Starlette:
     return app
 
 
-def _routes() -> list[Route[ApiContext]]:
+def _routes() -> list[HttpRoute[ApiContext]]:
     return [
         *OPENAI_ROUTES,
         *RESPONSES_ROUTES,
         *ANTHROPIC_ROUTES,
-        Route("GET", "/healthz", _healthz),
-        Route("GET", "/readyz", _readyz),
-        Route("GET", "/health", _readyz),  # vLLM's name
-        Route("GET", "/version", _version),
-        Route("GET", "/openapi.json", _openapi),
+        HttpRoute("GET", "/healthz", _healthz),
+        HttpRoute("GET", "/readyz", _readyz),
+        HttpRoute("GET", "/health", _readyz),  # vLLM's name
+        HttpRoute("GET", "/version", _version),
+        HttpRoute("GET", "/openapi.json", _openapi),
     ]
 
 

@@ -25,7 +25,7 @@ def library_vectors(inputs: dict) -> dict:
     )
     groups = layout.Layout.from_layers(layout.LayerSpec(**layer) for layer in inputs["layers"])
     *parts, revision = inputs["variant"].split(".")
-    variant = fingerprint.Variant(*parts, int(revision))
+    variant = fingerprint.NumericVariant(*parts, int(revision))
     model_fingerprint = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
     salt = tenancy.salt(inputs["tenant"], bytes.fromhex(inputs["secret"]))
     root = chain.root(model_fingerprint, salt)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from segue.continuation import tenancy
 from segue.continuation.canonical import canonical_json
 from segue.continuation.errors import IdentityError
-from segue.continuation.fingerprint import TensorIdentity, Variant, fingerprint, weights
+from segue.continuation.fingerprint import NumericVariant, TensorIdentity, fingerprint, weights
 from segue.continuation.keys import ObjectKey, key_prefix, parse_key
 from segue.continuation.layout import LayerSpec, Layout
 
@@ -22,7 +22,7 @@ tensors = st.lists(
     max_size=5,
     unique_by=lambda tensor: tensor.name,
 )
-VARIANT = Variant("cpu", "float32", "none", "paged", "fp32", 1)
+VARIANT = NumericVariant("cpu", "float32", "none", "paged", "fp32", 1)
 LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 8, "float32"), LayerSpec(1, 64, 1, 8, "float32")])
 
 

@@ -19,7 +19,7 @@ from segue.paging.tables import ChunkPages
 from segue.simulation.core import workload
 from segue.simulation.core.event_queue import Action
 from segue.simulation.core.schedule import RequestSpec, WorkerSpec
-from segue.simulation.nodes.environment import Environment, Span
+from segue.simulation.nodes.environment import Environment, LaneSpan
 from segue.simulation.nodes.heartbeats import TIER_LATENCY_MS
 from segue.simulation.nodes.kv_cache import KVCache
 
@@ -265,7 +265,9 @@ class Engine:
         if job.start_ms is not None:
             now = self._env.queue.now
             self._free_lanes += 1
-            self._env.spans[self._spec.name].append(Span(job.spec.name, job.start_ms, job.decode_start_ms or now, now))
+            self._env.spans[self._spec.name].append(
+                LaneSpan(job.spec.name, job.start_ms, job.decode_start_ms or now, now)
+            )
 
     # --- Helpers ---
 

@@ -19,7 +19,7 @@ _MAX_CRASHES_PER_SUBMISSION = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class LaneSpan:
     """The time that a request occupied a batch slot: in prefill until `decode_start_ms`, and then in decode."""
 
     request_id: str
@@ -42,7 +42,7 @@ class Environment:
 
         self.log: list[LogEntry] = []
         self.coverage = Coverage()
-        self.spans: defaultdict[str, list[Span]] = defaultdict(list)  # By worker.
+        self.spans: defaultdict[str, list[LaneSpan]] = defaultdict(list)  # By worker.
         self.prefills: Counter[tuple[str, str]] = Counter()  # Computations of a shared prefix, by (worker, prefix).
         self.restored_tokens: Counter[str] = Counter()  # By tier name.
         self.accepted_at_ms: dict[str, float] = {}  # The latest acceptance, by request id.

@@ -29,7 +29,7 @@ from segue_catalog.facts.removals import RemovalWatcher, confirm_removals
 from segue_catalog.facts.replicas import set_replicas
 from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
 from segue_catalog.facts.schema import Keys
-from segue_catalog.facts.workers import WorkerRegistry
+from segue_catalog.facts.workers import WorkerRegistrar
 from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.metrics import CatalogMetrics
@@ -46,7 +46,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     keys: Keys
     store: AsyncS3Client
     metrics: CatalogMetrics
-    workers: WorkerRegistry
+    workers: WorkerRegistrar
     endpoint_watcher: EndpointWatcher
     models: ModelRegistry
     lookup: PrefixLookup

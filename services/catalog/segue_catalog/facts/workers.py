@@ -29,7 +29,7 @@ MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one
 _ADDRESS_FAMILIES = ("", "ipv4", "ipv6")
 
 
-class WorkerRegistry:
+class WorkerRegistrar:
     """Implements Register, KeepAlive and Deregister. `now_ms` returns the Unix time in milliseconds."""
 
     def __init__(self, etcd: EtcdClient, keys: Keys, *, lease_ttl_s: int, now_ms: Callable[[], int]) -> None:

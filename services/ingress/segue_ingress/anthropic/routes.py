@@ -9,7 +9,7 @@ from segue_ingress.anthropic.reply import Reply
 from segue_ingress.anthropic.request_fields import MessagesBody, PromptBody
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
-from segue_ingress.http.routes import Route
+from segue_ingress.http.routes import HttpRoute
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Json
 from segue_ingress.inference.generation import prepare
@@ -96,6 +96,6 @@ def _error_body(error: ApiError) -> Json:
 
 _ERRORS = ErrorFormat(_error_body, event_name="error")
 ROUTES = [
-    Route("POST", "/v1/messages", create_message, MessagesBody, _ERRORS),
-    Route("POST", "/v1/messages/count_tokens", count_tokens, PromptBody, _ERRORS),
+    HttpRoute("POST", "/v1/messages", create_message, MessagesBody, _ERRORS),
+    HttpRoute("POST", "/v1/messages/count_tokens", count_tokens, PromptBody, _ERRORS),
 ]

@@ -16,7 +16,7 @@ ContextT = TypeVar("ContextT", bound=HttpContext)
 
 
 @dataclass(frozen=True)
-class Route(Generic[ContextT]):
+class HttpRoute(Generic[ContextT]):
     """One operation of an API.
 
     Attributes:
@@ -40,7 +40,7 @@ class Route(Generic[ContextT]):
         return self.path.replace(":path", "")
 
 
-def openapi_document(routes: Sequence[Route[Any]], version: str) -> dict[str, Any]:
+def openapi_document(routes: Sequence[HttpRoute[Any]], version: str) -> dict[str, Any]:
     """Describe the routes and their request bodies in OpenAPI 3.1."""
     references, schemas = models_json_schema(
         [(route.body, "validation") for route in routes if route.body], ref_template="#/components/schemas/{model}"
@@ -60,7 +60,7 @@ def openapi_document(routes: Sequence[Route[Any]], version: str) -> dict[str, An
     }
 
 
-def _operation(route: Route[Any]) -> dict[str, Any]:
+def _operation(route: HttpRoute[Any]) -> dict[str, Any]:
     document = {"application/json": {"schema": {"type": "object"}}}
     events: dict[str, Any] = {"text/event-stream": {}} if route.body and "stream" in route.body.model_fields else {}
     return {

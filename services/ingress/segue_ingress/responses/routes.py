@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
-from segue_ingress.http.routes import Route
+from segue_ingress.http.routes import HttpRoute
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Finished, Json
 from segue_ingress.inference.generation import Generation, prepare
@@ -153,10 +153,10 @@ def _invalid_query(param: str, value: str, expected: str) -> ApiError:
     return bad_request(f"Invalid '{param}': '{abbreviate(value)}' is not {expected}.", param, "invalid_value")
 
 
-ROUTES: list[Route[ApiContext]] = [
-    Route("POST", "/v1/responses", create_response, ResponsesBody),
-    Route("POST", "/v1/responses/input_tokens", count_input_tokens, ResponsesBody),
-    Route("GET", "/v1/responses/{response_id}", retrieve_response),
-    Route("DELETE", "/v1/responses/{response_id}", delete_response),
-    Route("GET", "/v1/responses/{response_id}/input_items", list_input_items),
+ROUTES: list[HttpRoute[ApiContext]] = [
+    HttpRoute("POST", "/v1/responses", create_response, ResponsesBody),
+    HttpRoute("POST", "/v1/responses/input_tokens", count_input_tokens, ResponsesBody),
+    HttpRoute("GET", "/v1/responses/{response_id}", retrieve_response),
+    HttpRoute("DELETE", "/v1/responses/{response_id}", delete_response),
+    HttpRoute("GET", "/v1/responses/{response_id}/input_items", list_input_items),
 ]

@@ -41,7 +41,7 @@ _RETRYABLE = frozenset(
 )
 
 
-class CatalogUnavailableError(StartError):
+class CatalogUnreachableError(StartError):
     """The catalog could not be reached at startup."""
 
 
@@ -97,7 +97,7 @@ class Registration:
         """Register the endpoint with its models and their served names, and return the new epoch.
 
         Raises:
-            CatalogUnavailableError: If the catalog is still unreachable after `timeout_s`.
+            CatalogUnreachableError: If the catalog is still unreachable after `timeout_s`.
             RegistrationRefusedError: If the catalog rejects the request.
         """
         self._request = registration_pb2.RegisterRequest(
@@ -118,7 +118,7 @@ class Registration:
                         remedy="correct the setting that the message names",
                     ) from error
                 if time.monotonic() >= deadline:
-                    raise CatalogUnavailableError(
+                    raise CatalogUnreachableError(
                         f"catalog unavailable at {self._catalog_address} after {timeout_s:g} s ({_status(error)})",
                         remedy="start it, or correct the setting `catalog`",
                     ) from error

@@ -11,7 +11,7 @@ from segue.controller.catalog_facts import Endpoint
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_worker.endpoint.registration import (
-    CatalogUnavailableError,
+    CatalogUnreachableError,
     DuplicateWorkerError,
     Registration,
     RegistrationRefusedError,
@@ -65,5 +65,5 @@ async def test_a_rejected_registration_is_not_retried(catalog: Process) -> None:
 
 async def test_an_unreachable_catalog_fails_startup_with_its_address() -> None:
     async with open_channel("127.0.0.1:1", Transport()) as channel:
-        with pytest.raises(CatalogUnavailableError, match=r"127\.0\.0\.1:1"):
+        with pytest.raises(CatalogUnreachableError, match=r"127\.0\.0\.1:1"):
             await register(Registration(channel, "127.0.0.1:1", "w"), timeout_s=0.3)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from segue.continuation.chain import CHUNK_TOKENS
-from segue.continuation.fingerprint import Variant, fingerprint
+from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.catalog_facts import Model
@@ -18,7 +18,7 @@ LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 64, "float32"), LayerSpec(1, 
 def echo_model(name: str, max_context: int, vocab_size: int) -> Model:
     """Describe an echo model for the catalog. Its fingerprint depends only on the name and the vocabulary size."""
     weights = derive("weights", "echo", name, vocab_size).hex()
-    variant = Variant("cpu", "float32", "none", "echo", "none", 1)
+    variant = NumericVariant("cpu", "float32", "none", "echo", "none", 1)
     return Model(
         fingerprint(weights, {"family": "echo"}, LAYOUT, variant),
         catalog_groups(LAYOUT),

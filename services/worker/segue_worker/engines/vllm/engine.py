@@ -57,17 +57,17 @@ from segue_worker.engines.base import (
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, measure_steps
 from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.job import Job, Stage
+from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
-from segue_worker.engines.vllm.prefixes import PrefixIndex
+from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.engines.vllm.staging import Staging
+from segue_worker.engines.vllm.staging import StagingSlots
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
 
 log = get_logger(__name__)
 
 _WARMUP_LANES = 8
-_IN_VLLM = (Stage.QUEUED, Stage.PREFILLING, Stage.DECODING)
+_IN_VLLM = (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING)
 
 
 class VllmEngine(Engine):
@@ -90,9 +90,9 @@ class VllmEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._host = HostConnection(process, timeout_s, self._on_update, self._on_failure)
-        self._staging = Staging(process.staging, process.ready, self._host)
+        self._staging = StagingSlots(process.staging, process.ready, self._host)
         self._ledger = BlockLedger(process.ready)
-        self._prefixes = PrefixIndex(info)
+        self._prefixes = PrefixTree(info)
         self._costs = StepCosts(info.max_num_batched_tokens, warming_up=True)
         self._step_started_s = 0.0
         self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
@@ -116,7 +116,7 @@ class VllmEngine(Engine):
         lanes, capacity_tokens = min(self._info.lanes, _WARMUP_LANES), self._ledger.max_sequence_tokens()
         await measure_steps(self._run_dummy_batch, lanes, capacity_tokens, self._info.model.max_context)
         self._sink, self._costs.warming_up = worker_sink, False
-        self._prefixes = PrefixIndex(self._info)  # No request can match the dummy pages, which vLLM will evict.
+        self._prefixes = PrefixTree(self._info)  # No request can match the dummy pages, which vLLM will evict.
 
     async def _run_dummy_batch(self, size: int, prompt_tokens: int) -> None:
         ended: asyncio.Queue[JobEnded] = asyncio.Queue(size)
@@ -157,9 +157,9 @@ class VllmEngine(Engine):
         """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
         events: list[EngineEvent] = []
         for job in list(self._jobs.values()):
-            if job.stage in (Stage.FOLLOWING, *_IN_VLLM):
+            if job.stage in (JobStage.FOLLOWING, *_IN_VLLM):
                 job.result = JobEnded(job.assignment, error=error, cancelled=not error)
-            if job.stage not in (Stage.RESERVED, Stage.RESTORING):
+            if job.stage not in (JobStage.RESERVED, JobStage.RESTORING):
                 events += self._on_released(job)
         if events:
             self._sink(events)
@@ -190,25 +190,25 @@ class VllmEngine(Engine):
             job.known_to_host = True
             self._host.send(protocol.Pin(job.id, pages))
         if chunks := _chunks_to_restore(job, chain):
-            job.stage, job.start = Stage.RESTORING, job.page_start(chunks[-1].chunk.end)
+            job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
         return Reservation(cached, chunks)
 
     def submit(self, assignment: AssignmentId) -> None:
         job = self._assignments[assignment]
-        if job.stage is Stage.RESTORING:
+        if job.stage is JobStage.RESTORING:
             job.start = job.computed
             self._enqueue(job)
             self._start_followers()
         elif self._awaits_restore(job):
             # Storage may be slow, so wait only as long as computing the prefix would take.
             timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
-            job.stage, job.follow_timer = Stage.FOLLOWING, self._event_loop.call_later(timeout_s, self._enqueue, job)
+            job.stage, job.follow_timer = JobStage.FOLLOWING, self._event_loop.call_later(timeout_s, self._enqueue, job)
         else:
             self._enqueue(job)
 
     def cancel(self, assignment: AssignmentId) -> None:
         job = self._assignments.get(assignment)
-        if job and job.stage is Stage.FOLLOWING:
+        if job and job.stage is JobStage.FOLLOWING:
             self._free_blocks(job, JobEnded(assignment, cancelled=True))
         elif job and job.stage in _IN_VLLM:
             self._host.send(protocol.Cancel(job.id))
@@ -222,25 +222,25 @@ class VllmEngine(Engine):
 
     def _awaits_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
-        restoring = (other for other in self._jobs.values() if other.stage is Stage.RESTORING)
+        restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING)
         return any(job.tokens_shared_with(other) > job.computed for other in restoring)
 
     def _start_followers(self) -> None:
         for job in list(self._jobs.values()):
-            if job.stage is Stage.FOLLOWING and not self._awaits_restore(job):
+            if job.stage is JobStage.FOLLOWING and not self._awaits_restore(job):
                 self._enqueue(job)
 
     def _enqueue(self, job: Job) -> None:
         if self._host.closed:
             self._free_blocks(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
             return
-        job.advance(Stage.QUEUED)
+        job.advance(JobStage.QUEUED)
         job.known_to_host = True
         self._host.send(job.submit_command())
 
     def _free_blocks(self, job: Job, result: JobEnded | None) -> None:
         """Have the host free a job's blocks. `result` waits for that, so that the client's next request finds room."""
-        job.advance(Stage.RELEASING)
+        job.advance(JobStage.RELEASING)
         job.result = result
         if job.known_to_host and not self._host.closed:
             self._host.send(protocol.Release(job.id))
@@ -276,14 +276,14 @@ class VllmEngine(Engine):
                 self._step_started_s = time.monotonic()
 
     def _on_started(self, job: Job, cached_tokens: int) -> JobStarted:
-        job.advance(Stage.PREFILLING)
+        job.advance(JobStage.PREFILLING)
         job.start = job.computed = cached_tokens
         self._ledger.start(job.id, job.keys_between(0, cached_tokens))
         self._step_started_s = time.monotonic()
         return JobStarted(job.assignment, cached_tokens)
 
     def _on_prefilled(self, job: Job, end: int, new_pages: set[bytes]) -> Iterator[EngineEvent]:
-        if job.stage is not Stage.PREFILLING or end <= job.computed:
+        if job.stage is not JobStage.PREFILLING or end <= job.computed:
             return  # vLLM is recomputing a job that it has preempted.
         # If several jobs compute the same page, later requests get the first one's copy.
         first_copies = new_pages.intersection(job.keys_between(job.computed, end))
@@ -293,8 +293,8 @@ class VllmEngine(Engine):
         if end < len(job.tokens):
             yield PrefillProgress(job.assignment, end)
         else:
-            job.advance(Stage.DECODING)
-            first_token_ms = self._costs.decode_ms(self._count(Stage.DECODING))
+            job.advance(JobStage.DECODING)
+            first_token_ms = self._costs.decode_ms(self._count(JobStage.DECODING))
             queued_ms = self._costs.prefill_ms(end - job.tokens_ahead, end)
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
@@ -307,7 +307,7 @@ class VllmEngine(Engine):
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
     def _on_released(self, job: Job) -> list[EngineEvent]:
-        job.advance(Stage.ENDED)
+        job.advance(JobStage.ENDED)
         del self._jobs[job.id]
         self._ledger.release(job.id)
         return [job.result] if job.result else []
@@ -391,7 +391,7 @@ class VllmEngine(Engine):
         return EngineStats(
             pages={group.name: pool for group in self._info.layout.groups},
             evicted_pages={"capacity": self._prefixes.evicted_pages},
-            coalesced_jobs=self._count(Stage.FOLLOWING),
+            coalesced_jobs=self._count(JobStage.FOLLOWING),
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_rows,
         )
@@ -416,7 +416,7 @@ class VllmEngine(Engine):
                     prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)
         return list(prefixes.values())
 
-    def _count(self, stage: Stage) -> int:
+    def _count(self, stage: JobStage) -> int:
         return sum(job.stage is stage for job in self._jobs.values())
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from segue.continuation.fingerprint import Variant, fingerprint
+from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.layout import Layout
 from segue_worker.engines.vllm.host.protocol import ModelDescription
 from segue_worker.models.content import weights_identity
@@ -17,7 +17,7 @@ class ModelIdentity:
 
     weights: str
     layout: Layout
-    variant: Variant
+    variant: NumericVariant
     fingerprint: str
 
 

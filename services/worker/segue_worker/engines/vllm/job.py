@@ -14,7 +14,7 @@ from segue_worker.engines.base import JobEnded
 from segue_worker.engines.vllm.host import protocol
 
 
-class Stage(Enum):
+class JobStage(Enum):
     """The stages of a job, in order. It may skip any of them."""
 
     RESERVED = auto()
@@ -59,7 +59,7 @@ class Job:
     keys: list[bytes] = field(default_factory=list)
     chunk_hashes: list[str] = field(init=False)
 
-    stage: Stage = Stage.RESERVED
+    stage: JobStage = JobStage.RESERVED
     computed: int = 0
     start: int = 0
     indexed_pages: int = 0
@@ -84,9 +84,9 @@ class Job:
 
     @property
     def active(self) -> bool:
-        return self.stage not in (Stage.RELEASING, Stage.ENDED)
+        return self.stage not in (JobStage.RELEASING, JobStage.ENDED)
 
-    def advance(self, stage: Stage) -> None:
+    def advance(self, stage: JobStage) -> None:
         self.stage = stage
         if self.follow_timer:
             self.follow_timer.cancel()

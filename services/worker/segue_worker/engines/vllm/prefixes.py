@@ -78,7 +78,7 @@ class _Page:
                 stack += (child for key, child in page.children.items() if key in within)
 
 
-class PrefixIndex:
+class PrefixTree:
     """The cached prefixes of one engine. Only `keys_of` may be called off the event loop.
 
     Attributes:

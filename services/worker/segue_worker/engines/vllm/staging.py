@@ -22,7 +22,7 @@ _CAPTURE_SLOT = 0  # Captures come one at a time. Concurrent restores share the 
 _INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=2_000_000)
 
 
-class Staging:
+class StagingSlots:
     """The worker's side of the staging memory. `meter` has the measured cost of loads."""
 
     def __init__(self, memory: mmap.mmap, ready: protocol.Ready, host: HostConnection) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from segue_worker.engines.costs import Backlog, StepCosts
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.job import Job, Stage
+from segue_worker.engines.vllm.job import Job, JobStage
 
 _BATCH_SIZE_BITS = 3
 
@@ -33,9 +33,9 @@ def record_step(costs: StepCosts, events: Sequence[protocol.Event], jobs: Mappin
 
 def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_elapsed_ms: float) -> float:
     """Predict how long a new request would wait behind `jobs` before its prefill starts."""
-    running = [job for job in jobs if job.stage in (Stage.PREFILLING, Stage.DECODING)]
-    waiting = [job for job in jobs if job.stage in (Stage.RESTORING, Stage.FOLLOWING, Stage.QUEUED)]
-    prefilling = [range(job.computed, len(job.tokens)) for job in running if job.stage is Stage.PREFILLING]
+    running = [job for job in jobs if job.stage in (JobStage.PREFILLING, JobStage.DECODING)]
+    waiting = [job for job in jobs if job.stage in (JobStage.RESTORING, JobStage.FOLLOWING, JobStage.QUEUED)]
+    prefilling = [range(job.computed, len(job.tokens)) for job in running if job.stage is JobStage.PREFILLING]
     backlog = Backlog(
         decoding=len(running) - len(prefilling),
         prefilling=prefilling,

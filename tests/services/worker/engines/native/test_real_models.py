@@ -12,7 +12,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.attention.step import PageTables, Span, build_step
+from segue_worker.engines.native.attention.step import PageTables, TokenSpan, build_step
 from segue_worker.engines.native.model.load import load
 from segue_worker.models.source import resolve
 from tests.services.worker.engines.native.harness import Harness, ModelPair
@@ -50,7 +50,7 @@ def test_packed_weights_keep_the_logprobs_of_smollm2(quantization: str) -> None:
     layout = model.identity.layout
     kv = KVCache(layout, {group.name: 1 for group in layout.groups}, len(prompt), model.device)
     tables = PageTables(layout, model.descriptor.windows, 1, len(prompt), len(prompt), model.device)
-    step = build_step(tables, [], [Span(0, 0, prompt, needs_logits=True)], model.dtype)
+    step = build_step(tables, [], [TokenSpan(0, 0, prompt, needs_logits=True)], model.dtype)
     logprobs = model.logits(model.hidden(StepState(step, kv))).log_softmax(-1)
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     error = float((logprobs - reference(torch.tensor([prompt])).logits[0].log_softmax(-1)).abs().max())

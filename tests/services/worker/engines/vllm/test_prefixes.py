@@ -26,7 +26,7 @@ def computed_job(tokens: list[int]) -> Job:
 @given(st.sampled_from([(None,), (None, 100), (64,)]), st.randoms(use_true_random=True))
 def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng) -> None:
     info = make_info(make_ready(windows))
-    index, names = prefixes.PrefixIndex(info), [group.name for group in info.layout.groups]
+    index, names = prefixes.PrefixTree(info), [group.name for group in info.layout.groups]
     cached: set[tuple[str, bytes]] = set()
     needs: dict[str, set[tuple[str, bytes]]] = {}
 
@@ -63,15 +63,15 @@ def test_a_snapshot_has_a_bounded_size(monkeypatch) -> None:
     monkeypatch.setattr(prefixes, "MAX_ADVERTISED_PAGES", 3)
     monkeypatch.setattr(prefixes, "_MAX_ADVERTISED_CHUNKS", 2)
     info, job = make_info(make_ready()), computed_job([0] * 1_024)
-    index = prefixes.PrefixIndex(info)
+    index = prefixes.PrefixTree(info)
     index.apply({info.layout.groups[0].name: job.keys}, {})
     index.extend(job)
     assert sorted(prefix.end for prefix in index.changes_since(None).added) == [768, 928, 960, 992, 1_024]
 
 
-def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefixes.PrefixIndex, list[str]]:
+def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefixes.PrefixTree, list[str]]:
     info = make_info(make_ready(windows))
-    index, names = prefixes.PrefixIndex(info), [group.name for group in info.layout.groups]
+    index, names = prefixes.PrefixTree(info), [group.name for group in info.layout.groups]
     index.apply(dict.fromkeys(names, job.keys), {})
     index.extend(job)
     return index, names

@@ -65,7 +65,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class TokenSpan:
     """The tokens that one lane computes, from position `start`. `needs_logits` asks for the last token's logits."""
 
     lane: int
@@ -111,7 +111,9 @@ class PageTables:
         row[: len(ids)] = ids
 
 
-def build_step(tables: PageTables, decodes: Sequence[Span], prefills: Sequence[Span], dtype: torch.dtype) -> Step:
+def build_step(
+    tables: PageTables, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan], dtype: torch.dtype
+) -> Step:
     """Pack a step. `decodes` have one token each and must be sorted by descending position."""
     spans = [*decodes, *prefills]
     tokens = [token for span in spans for token in span.tokens]
@@ -154,7 +156,7 @@ def _decode_batches(
     group: LayerGroup,
     table: Tensor,
     page_size: int,
-    decodes: Sequence[Span],
+    decodes: Sequence[TokenSpan],
     lanes: Tensor,
     positions: Tensor,
     dtype: torch.dtype,
@@ -189,7 +191,7 @@ def _prefill_batches(
     table: Tensor,
     page_size: int,
     row: int,
-    prefills: Sequence[Span],
+    prefills: Sequence[TokenSpan],
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBatch, ...]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from segue.continuation import fingerprint as identities
-from segue.continuation.fingerprint import Variant
+from segue.continuation.fingerprint import NumericVariant
 from segue.continuation.layout import Layout
 from segue_worker.engines.native.model.descriptor import Descriptor
 from segue_worker.models.content import weights_identity
@@ -19,11 +19,11 @@ class ModelIdentity:
     weights: str
     descriptor: Descriptor
     layout: Layout
-    variant: Variant
+    variant: NumericVariant
     fingerprint: str
 
 
-def identify(folder: Path, descriptor: Descriptor, variant: Variant) -> ModelIdentity:
+def identify(folder: Path, descriptor: Descriptor, variant: NumericVariant) -> ModelIdentity:
     """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
     layout = descriptor.layout(variant.dtype)
     weights = weights_identity(folder)

@@ -11,7 +11,7 @@ import torch
 from huggingface_hub.errors import StrictDataclassError
 from torch import Tensor, nn
 
-from segue.continuation.fingerprint import Variant
+from segue.continuation.fingerprint import NumericVariant
 from segue.models.errors import (
     ModelFilesError,
     UnsupportedArchitectureError,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 # Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
 _REVISION = 1
-# `Variant.head_product` for each device type; "wxt" is short for W·xᵀ. These are only labels and select no code, but
+# The variant's `head_product` by device type; "wxt" is short for W·xᵀ. These are only labels and select no code, but
 # they are hashed into the fingerprint, so changing one would invalidate stored caches.
 _HEAD_PRODUCT_LABELS = {"cpu": "wxt", "cuda": "linear"}
 _VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
@@ -112,7 +112,7 @@ def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) 
 
 def inspect(
     folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none"
-) -> tuple[Descriptor, Variant]:
+) -> tuple[Descriptor, NumericVariant]:
     """Return a model's architecture and the numeric variant that it would run as, without reading its weights."""
     from transformers import AutoConfig, GenerationConfig
 
@@ -144,7 +144,7 @@ def inspect(
     target = resolve_device(device)
     resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
     check_quantization(quantization, target)
-    return descriptor, Variant(
+    return descriptor, NumericVariant(
         target.type, resolved, quantization, RECIPE, _HEAD_PRODUCT_LABELS[target.type], _REVISION
     )
 

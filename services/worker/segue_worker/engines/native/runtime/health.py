@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.attention.step import PageTables, Span, build_step
+from segue_worker.engines.native.attention.step import PageTables, TokenSpan, build_step
 from segue_worker.engines.native.model.load import LoadedModel
 from segue_worker.engines.native.runtime.errors import DeviceFailedError, NotFiniteError
 
@@ -36,7 +36,7 @@ def check_device(model: LoadedModel, job_errors: Iterable[BaseException]) -> Non
         scratch = KVCache(layout, {group.name: 1 for group in layout.groups}, _PROBE_TOKENS, model.device)
         # A new table maps to page 0.
         tables = PageTables(layout, model.descriptor.windows, 1, _PROBE_TOKENS, _PROBE_TOKENS, model.device)
-        step = build_step(tables, [], [Span(0, 0, [0] * _PROBE_TOKENS, needs_logits=True)], model.dtype)
+        step = build_step(tables, [], [TokenSpan(0, 0, [0] * _PROBE_TOKENS, needs_logits=True)], model.dtype)
         hidden = model.hidden(StepState(step, scratch))
         if model.logits(hidden.index_select(0, step.logit_rows)).isnan().any():
             raise NotFiniteError("the logits contain NaN")

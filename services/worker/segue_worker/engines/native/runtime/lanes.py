@@ -8,7 +8,7 @@ from torch import Tensor
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason
 from segue_worker.engines.base import EngineEvent, JobEnded, TokensGenerated
 from segue_worker.engines.grammar import Grammar
-from segue_worker.engines.native.attention.step import Span
+from segue_worker.engines.native.attention.step import TokenSpan
 from segue_worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
 from segue_worker.engines.native.runtime.sampling import Sampler
 from segue_worker.engines.paged.job import Job
@@ -60,10 +60,12 @@ class Lane:
     def view(self) -> LaneView:
         return LaneView(self.index, self.pending, self._admission_order)
 
-    def next_span(self, count: int) -> Span:
+    def next_span(self, count: int) -> TokenSpan:
         """Return the next `count` tokens to compute."""
         end = self.computed + count
-        return Span(self.index, self.computed, self.tokens[self.computed : end], needs_logits=end == len(self.tokens))
+        return TokenSpan(
+            self.index, self.computed, self.tokens[self.computed : end], needs_logits=end == len(self.tokens)
+        )
 
     def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:
         """Append the next token, given its `[vocab]` logits and their argmax, and end the job if it is the last."""

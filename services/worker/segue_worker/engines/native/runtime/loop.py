@@ -39,7 +39,7 @@ from segue_worker.engines.costs import Backlog, StepCosts
 from segue_worker.engines.grammar import MASK_WAIT_S, Grammar, validate_grammar
 from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.attention.step import PageTables, Span, build_step, first_page
+from segue_worker.engines.native.attention.step import PageTables, TokenSpan, build_step, first_page
 from segue_worker.engines.native.model.load import LoadedModel
 from segue_worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from segue_worker.engines.native.runtime.health import check_device
@@ -306,7 +306,7 @@ class DeviceLoop:
         # This is sent before the forward pass, because the worker measures queue time up to this event.
         self._emit([JobStarted(key, lane.start) for key, lane in lanes.items() if not lane.tables_uploaded])
         events: list[EngineEvent] = []
-        spans: list[Span] = []
+        spans: list[TokenSpan] = []
         for lane in lanes.values():
             try:
                 spans.append(self._prepare_span(lane, token_counts[lane.index]))
@@ -329,7 +329,7 @@ class DeviceLoop:
             for event in events
         ]
 
-    def _prepare_span(self, lane: Lane, count: int) -> Span:
+    def _prepare_span(self, lane: Lane, count: int) -> TokenSpan:
         """Map pages for a lane's next `count` tokens, and upload its page tables if they have changed."""
         if lane.grammar is not None:
             lane.grammar.mask.result()  # Raises for an invalid grammar, before any device time is spent on it.
@@ -346,7 +346,7 @@ class DeviceLoop:
         lane.tables_uploaded = True
         return span
 
-    def _execute(self, decodes: Sequence[Span], prefills: Sequence[Span]) -> list[EngineEvent]:
+    def _execute(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[EngineEvent]:
         """Run the forward pass, advance each lane, and sample where a lane has reached its last token."""
         spans = [*decodes, *prefills]
         try:
@@ -367,7 +367,7 @@ class DeviceLoop:
                 events.append(PrefillProgress(lane.job.assignment, span.end))
         return events
 
-    def _forward(self, decodes: Sequence[Span], prefills: Sequence[Span]) -> list[tuple[Tensor, float, int]]:
+    def _forward(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[tuple[Tensor, float, int]]:
         """Return the `[vocab]` logits, their maximum and their argmax for each span that needs logits.
 
         This waits for the device, because the step's events promise that its KV cache is complete.
@@ -383,7 +383,7 @@ class DeviceLoop:
         max_logits, argmax = logits.max(dim=1)
         return list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
 
-    def _score_prompts(self, spans: Sequence[Span], hidden: Tensor) -> None:
+    def _score_prompts(self, spans: Sequence[TokenSpan], hidden: Tensor) -> None:
         row = 0
         for span in spans:
             if scorer := self._lanes[span.lane].scorer:
@@ -401,7 +401,7 @@ class DeviceLoop:
             events.insert(0, PrefillFinished(lane.job.assignment, lane.computed - lane.start))
         return events
 
-    def _record_step(self, decodes: Sequence[Span], prefills: Sequence[Span]) -> None:
+    def _record_step(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> None:
         with self._lock:
             if decodes or prefills:
                 self._costs.record(

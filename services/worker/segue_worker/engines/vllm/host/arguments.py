@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.protocol import HostStartError
 
 REQUIRED: Mapping[str, Any] = {
     "enable_prefix_caching": True,
@@ -47,7 +47,7 @@ _LOCAL_EXECUTORS = ("uni", "mp")
 
 
 def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> None:
-    """Raise `StartError` for an argument that Segue cannot honour.
+    """Raise `HostStartError` for an argument that Segue cannot honour.
 
     Args:
         given: The operator's arguments that differ from vLLM's defaults, by `EngineArgs` field.
@@ -64,5 +64,5 @@ def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> No
         raise _refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
 
 
-def _refusal(name: str, reason: str) -> StartError:
-    return StartError(f"remove --{name.replace('_', '-')} from --vllm-args: {reason}")
+def _refusal(name: str, reason: str) -> HostStartError:
+    return HostStartError(f"remove --{name.replace('_', '-')} from --vllm-args: {reason}")

@@ -17,7 +17,7 @@ from typing import Any
 
 from segue_worker.engines.vllm.host import internals
 from segue_worker.engines.vllm.host.pages import Copy
-from segue_worker.engines.vllm.host.protocol import Channel, ModelDescription, StartError, StartFailed, slot_bytes
+from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
 from segue_worker.engines.vllm.host.rank import RankCache
 
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
@@ -34,7 +34,7 @@ class SegueConnector(internals.PassiveConnector):
         host = Channel(connection)
         try:
             cache = internals.rank_cache(self._vllm_config, self._kv_cache_config, kv_caches)
-        except StartError as error:
+        except HostStartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
         threading.Thread(target=_serve_copies, args=(host, cache), name="kv-copy", daemon=True).start()
@@ -50,7 +50,7 @@ def _serve_copies(host: Channel, cache: RankCache) -> None:
             host.send(None)
             while True:
                 host.send(_copy(cache, host.receive()))
-        except StartError as error:
+        except HostStartError as error:
             host.send(StartFailed(str(error)))
         finally:
             host.socket.shutdown(socket.SHUT_RDWR)
@@ -87,7 +87,7 @@ class Ranks:
         )
 
     def attach(self, count: int, staging_fd: int, slots: int) -> ModelDescription:
-        """Size the staging memory and share it with the `count` ranks. Raise `StartError` if one of them refuses."""
+        """Size the staging memory and share it with the `count` ranks. Raise `HostStartError` if one refuses."""
         with self._listener:
             self._channels = [Channel(self._listener.accept()[0]) for _ in range(count)]
         description: ModelDescription = self._receive_from_all()[0]
@@ -109,5 +109,5 @@ class Ranks:
         answers = [channel.receive() for channel in self._channels]
         for answer in answers:
             if isinstance(answer, StartFailed):
-                raise StartError(answer.message)
+                raise HostStartError(answer.message)
         return answers

@@ -44,9 +44,9 @@ from segue_worker.engines.vllm.host.model import LayerFacts, ModelFacts, check_m
 from segue_worker.engines.vllm.host.protocol import (
     KEY_BYTES,
     MIN_WINDOW_TOKENS,
+    HostStartError,
     ModelDescription,
     Ready,
-    StartError,
     page_keys,
 )
 from segue_worker.engines.vllm.host.rank import Layer, RankCache
@@ -58,7 +58,9 @@ def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
     """Parse engine arguments as `vllm serve` does, and return those that differ from the defaults."""
 
     def refuse(message: str) -> NoReturn:
-        raise StartError(f"--vllm-args: {message} (it takes vLLM's engine arguments, but not those of its HTTP server)")
+        raise HostStartError(
+            f"--vllm-args: {message} (it takes vLLM's engine arguments, but not those of its HTTP server)"
+        )
 
     parser = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser(add_help=False))
     parser.error = refuse
@@ -76,7 +78,7 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except ValidationError as error:
         problems = ((*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")) for found in error.errors())
-        raise StartError("; ".join(map(": ".join, problems))) from None
+        raise HostStartError("; ".join(map(": ".join, problems))) from None
 
 
 def prepare_process(config: Any) -> None:
@@ -141,7 +143,9 @@ class Core:
         self.config = config
         self.engine = EngineCore(config, Executor.get_class(config), log_stats=False)
         if not config.cache_config.enable_prefix_caching:
-            raise StartError("vLLM cannot cache prefixes of this model, which Segue depends on: choose another model")
+            raise HostStartError(
+                "vLLM cannot cache prefixes of this model, which Segue depends on: choose another model"
+            )
         self._scheduler = self.engine.scheduler
         self._managers = self._scheduler.kv_cache_manager.coordinator.single_type_managers  # One per cache group.
         self.connector = self._scheduler.connector
@@ -534,7 +538,7 @@ def model_facts(config: Any) -> ModelFacts:
 
 
 def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> RankCache:
-    """Wrap the tensors that vLLM registers with a rank's connector. Raise `StartError` if they cannot be stored."""
+    """Wrap the tensors that vLLM registers with a rank's connector. Raise `HostStartError` if they cannot be stored."""
     model = model_facts(config)
     check_model(model)  # A checkpoint can turn on KV cache quantization while it loads.
     groups = cache_config.kv_cache_groups
@@ -559,7 +563,7 @@ def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> Ran
 
 
 def layer_spec(index: int, spec: Any) -> LayerSpec:
-    """Convert a layer's `KVCacheSpec`, or raise `StartError`. Subclasses have other rules, so the type must match."""
+    """Convert a layer's `KVCacheSpec`, or raise `HostStartError`. Subclasses have other rules and are refused."""
     if type(spec) is cache_specs.ChunkedLocalAttentionSpec:
         raise unstorable("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
     if type(spec) not in (cache_specs.FullAttentionSpec, cache_specs.SlidingWindowSpec):

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from segue.continuation.canonical import JsonValue
-from segue.continuation.fingerprint import Variant
+from segue.continuation.fingerprint import NumericVariant
 from segue.continuation.layout import DTYPES, LayerSpec, Layout
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, ModelDescription, StartError
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, HostStartError, ModelDescription
 
 _REVISION = 1  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
@@ -86,27 +86,29 @@ class LayerFacts:
     backend: str
 
 
-def unstorable(feature: str, remedy: str = "choose a text model with full or sliding-window attention") -> StartError:
+def unstorable(
+    feature: str, remedy: str = "choose a text model with full or sliding-window attention"
+) -> HostStartError:
     """Return the error that refuses a model because of `feature`."""
-    return StartError(f"Segue cannot store the KV cache of a model with {feature}: {remedy}")
+    return HostStartError(f"Segue cannot store the KV cache of a model with {feature}: {remedy}")
 
 
 def check_model(model: ModelFacts) -> None:
-    """Raise `StartError` if the configuration rules out storing the KV cache. This needs no weights."""
+    """Raise `HostStartError` if the configuration rules out storing the KV cache. This needs no weights."""
     if model.unstorable:
         raise unstorable(" and ".join(model.unstorable))
     if model.kv_dtype not in ("auto", *DTYPES):
-        raise StartError(
+        raise HostStartError(
             f"Segue cannot store a quantized KV cache ({model.kv_dtype}): remove --kv-cache-dtype from --vllm-args, "
             "or set it to the model's dtype if the checkpoint itself asks for one"
         )
     if model.load_format not in _SAFETENSORS_LOADERS:
-        raise StartError(
+        raise HostStartError(
             f"remove --load-format {model.load_format} from --vllm-args: "
             "the fingerprint covers only weights that come from the model's safetensors files"
         )
     if "quantization_config_file" in model.config:
-        raise StartError(
+        raise HostStartError(
             "the fingerprint cannot cover the override quantization_config_file: pass quantization_config_dict_json"
         )
     # vLLM's own RoPE fixes its frequencies at start-up. That of transformers follows the longest sequence in a batch.
@@ -123,7 +125,7 @@ def describe_model(model: ModelFacts, layers: Sequence[LayerFacts]) -> ModelDesc
     """Describe a loaded model. The result is the same on every rank, and does not depend on the model's path.
 
     Raises:
-        StartError: If the layers cannot be stored.
+        HostStartError: If the layers cannot be stored.
     """
     shards = model.ranks // model.head_replicas
     layout = Layout.from_layers(
@@ -168,12 +170,12 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
     }
 
 
-def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> Variant:
+def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
     """Return a variant such as `cuda.bfloat16.awq.vllm-0_32_0-v2-flash_attn-tp2.bfloat16.1`."""
     backends = sorted({layer.backend for layer in layers})
     engine = "-".join(("vllm", VLLM_VERSION, model.runner, *backends, f"tp{model.ranks}"))
     quantization, engine = (re.sub(r"[^a-z0-9-]", "_", part.lower()) for part in (model.quantization or "none", engine))
-    return Variant(model.device, model.dtype, quantization, engine, model.head_dtype, _REVISION)
+    return NumericVariant(model.device, model.dtype, quantization, engine, model.head_dtype, _REVISION)
 
 
 def _to_json(value: object, folder: Path) -> JsonValue:

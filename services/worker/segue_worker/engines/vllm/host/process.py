@@ -24,7 +24,7 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import NoReturn
 
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Channel, StartError, StartFailed
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Channel, HostStartError, StartFailed
 
 _REQUIRED_ENVIRONMENT = {
     # All ranks are on this machine, and the ports that they open have no authentication.
@@ -50,7 +50,7 @@ def main(socket_fd: int, staging_fd: int) -> NoReturn:
         from segue_worker.engines.vllm.host.server import Server
 
         server = Server(worker, start, staging_fd, directory)
-    except StartError as error:
+    except HostStartError as error:
         worker.send(StartFailed(str(error)))
     except Exception as error:
         traceback.print_exc()
@@ -62,14 +62,14 @@ def main(socket_fd: int, staging_fd: int) -> NoReturn:
 
 
 def check_version() -> None:
-    """Raise `StartError` unless this interpreter has the supported version of vLLM."""
+    """Raise `HostStartError` unless this interpreter has the supported version of vLLM."""
     remedy = f"set --vllm-python to the interpreter of an environment with vllm=={VLLM_VERSION}"
     try:
         version = importlib.metadata.version("vllm")
     except importlib.metadata.PackageNotFoundError:
-        raise StartError(f"vLLM is not installed for {sys.executable}: {remedy}") from None
+        raise HostStartError(f"vLLM is not installed for {sys.executable}: {remedy}") from None
     if version.partition("+")[0] != VLLM_VERSION:
-        raise StartError(f"{sys.executable} has vLLM {version}, but Segue supports only {VLLM_VERSION}: {remedy}")
+        raise HostStartError(f"{sys.executable} has vLLM {version}, but Segue supports only {VLLM_VERSION}: {remedy}")
 
 
 def _prepare_environment(directory: Path) -> None:

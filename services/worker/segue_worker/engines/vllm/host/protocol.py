@@ -38,7 +38,7 @@ from segue.continuation.layout import Layout
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 
 if TYPE_CHECKING:  # It needs numpy, and the host must be able to report an interpreter that has no packages.
-    from segue.continuation.fingerprint import Variant
+    from segue.continuation.fingerprint import NumericVariant
 
 VLLM_VERSION = "0.32.0"
 SLOT_TOKENS = 256  # A staging slot holds one chunk.
@@ -98,7 +98,7 @@ class ModelDescription:
     layout: Layout
     cache_groups: Mapping[str, tuple[int, ...]]
     architecture: Mapping[str, Any]
-    variant: Variant
+    variant: NumericVariant
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class StartFailed:
     message: str
 
 
-class StartError(Exception):
+class HostStartError(Exception):
     """Raised in the host or a rank to refuse a configuration. Its text becomes `StartFailed.message`."""
 
 

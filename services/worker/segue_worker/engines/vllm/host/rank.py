@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from segue_worker.engines.vllm.host.model import LayerFacts, ModelFacts, describe_model
-from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, StartError, staging_offset
+from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, HostStartError, staging_offset
 
 Blocks = Mapping[int, Sequence[int]]
 """Block ids by cache group. Each list covers the same consecutive tokens."""
@@ -59,7 +59,7 @@ class RankCache:
     """
 
     def __init__(self, model: ModelFacts, layers: Sequence[Layer], rank: int) -> None:
-        """Raise `StartError` if the layers cannot be stored."""
+        """Raise `HostStartError` if the layers cannot be stored."""
         self.description = describe_model(model, [layer.facts for layer in layers])
         self._shard, self._replica = divmod(rank, model.head_replicas)
         self._device = layers[0].cache.device
@@ -70,7 +70,7 @@ class RankCache:
         """Prepare the calling thread for copies and run the self-test. No block may be in use yet.
 
         Raises:
-            StartError: If the staging memory cannot be pinned or the self-test fails.
+            HostStartError: If the staging memory cannot be pinned or the self-test fails.
         """
         # A second team of OpenMP threads would compete with the model's, which keeps its size. On a CPU, vLLM
         # replaces `torch.set_num_threads` with a warning.
@@ -140,14 +140,14 @@ def _test_blocks(layers: Sequence[Layer]) -> tuple[int, dict[int, list[int]]]:
     return tokens, {cache_group: list(islice(unused, tokens // size)) for cache_group, size in sizes.items()}
 
 
-def _unknown_layout(layer: Layer) -> StartError:
+def _unknown_layout(layer: Layer) -> HostStartError:
     facts = layer.facts
     remedy = (
         "use --dtype float32"  # Some processors interleave 16-bit values for their matrix instructions.
         if facts.backend == _CPU_BACKEND
         else "add --attention-backend with FLASH_ATTN, FLASHINFER or TRITON_ATTN to --vllm-args"
     )
-    return StartError(
+    return HostStartError(
         f"the KV cache self-test failed, because {facts.backend} arranges layer {facts.spec.index} "
         f"({facts.spec.dtype}, shape {list(layer.cache.shape)}) in a way that Segue does not know: {remedy}"
     )
@@ -244,7 +244,7 @@ class CudaLink:
         torch.cuda.set_stream(self._stream)
         runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
         if error := runtime.cudaHostRegister(staging.data_ptr(), staging.nbytes, 0).value:
-            raise StartError(
+            raise HostStartError(
                 f"cannot pin {staging.nbytes >> 20} MiB of staging memory (CUDA error {error}): "
                 "raise the worker's limits on memory and locked memory"
             )

@@ -61,7 +61,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
     _start_thread(internals.watch_ranks)
     core = internals.Core(config)
     if protocol.SLOT_TOKENS % core.page_size:
-        raise protocol.StartError(
+        raise protocol.HostStartError(
             f"vLLM's block size of {core.page_size} does not divide a chunk of {protocol.SLOT_TOKENS} tokens: "
             "set --page-size to a smaller power of two"
         )

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from segue.continuation.layout import LayerSpec, Layout
-from segue_worker.engines.native.attention.step import GroupStep, PageTables, Span, build_step, first_page
+from segue_worker.engines.native.attention.step import GroupStep, PageTables, TokenSpan, build_step, first_page
 
 PAGE = 4
 WINDOW = 10
@@ -22,7 +22,7 @@ def page_of(lane: int, index: int) -> int:
     return (index * LANES + lane) * 7
 
 
-def tables_for(spans: list[Span]) -> PageTables:
+def tables_for(spans: list[TokenSpan]) -> PageTables:
     """Build page tables with -1 in every entry that the spans must not read."""
     tables = PageTables(LAYOUT, (WINDOW, None), LANES, CONTEXT, PAGE, torch.device("cpu"))
     for table in tables.tables:
@@ -36,15 +36,17 @@ def tables_for(spans: list[Span]) -> PageTables:
 
 
 @st.composite
-def steps(draw: st.DrawFn) -> tuple[list[Span], list[Span]]:
-    decodes: list[Span] = []
-    prompts: list[Span] = []
+def steps(draw: st.DrawFn) -> tuple[list[TokenSpan], list[TokenSpan]]:
+    decodes: list[TokenSpan] = []
+    prompts: list[TokenSpan] = []
     for lane in draw(st.lists(st.integers(0, LANES - 1), unique=True, min_size=1)):
         start = draw(st.integers(0, CONTEXT - 41))
         if draw(st.booleans()):
-            decodes.append(Span(lane, start, [lane], needs_logits=True))
+            decodes.append(TokenSpan(lane, start, [lane], needs_logits=True))
         else:
-            prompts.append(Span(lane, start, list(range(draw(st.integers(1, 40)))), needs_logits=draw(st.booleans())))
+            prompts.append(
+                TokenSpan(lane, start, list(range(draw(st.integers(1, 40)))), needs_logits=draw(st.booleans()))
+            )
     return sorted(decodes, key=lambda span: -span.start), prompts
 
 
@@ -71,7 +73,7 @@ def unmasked_slots(pages: torch.Tensor, bias: torch.Tensor) -> list[int]:
 
 @settings(max_examples=200, deadline=None)
 @given(steps())
-def test_rows_see_their_window_and_nothing_else(step: tuple[list[Span], list[Span]]) -> None:
+def test_rows_see_their_window_and_nothing_else(step: tuple[list[TokenSpan], list[TokenSpan]]) -> None:
     decodes, prompts = step
     spans = [*decodes, *prompts]
     built = build_step(tables_for(spans), decodes, prompts, torch.float32)
@@ -98,7 +100,7 @@ def test_new_tables_map_to_page_zero_as_the_device_check_assumes() -> None:
 
 
 def test_lanes_of_very_different_length_are_not_padded_together() -> None:
-    spans = [Span(lane, start, [1], needs_logits=True) for lane, start in enumerate([190, 180, 20, 3])]
+    spans = [TokenSpan(lane, start, [1], needs_logits=True) for lane, start in enumerate([190, 180, 20, 3])]
     full = build_step(tables_for(spans), spans, [], torch.float32).groups[1]
     assert [(block.start, block.end) for block in full.decodes] == [(0, 2), (2, 3), (3, 4)]
     gathered = sum(len(block.pages) for block in full.decodes)

@@ -26,7 +26,7 @@ from segue.controller.protocol import GenerationRequest
 from segue_worker.engines.vllm.host import internals
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
-from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.host.rank import Layer, RankCache
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
@@ -176,7 +176,7 @@ class InternalsTest(unittest.TestCase):
         assert (scheduler.requests, core.preemptions) == ({}, 0)
 
     def assert_refused(self, name: str, function, *arguments) -> None:
-        with self.subTest(name), self.assertRaisesRegex(StartError, name):
+        with self.subTest(name), self.assertRaisesRegex(HostStartError, name):
             function(*arguments)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
 def test_other_arguments_and_required_values_are_accepted() -> None:
@@ -20,5 +20,5 @@ def test_other_arguments_and_required_values_are_accepted() -> None:
     ],
 )
 def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, message: str) -> None:
-    with pytest.raises(StartError, match=message):
+    with pytest.raises(HostStartError, match=message):
         check_arguments({name: value}, REQUIRED)

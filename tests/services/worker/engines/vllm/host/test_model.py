@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 
 from segue.continuation.layout import LayerSpec
 from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
-from segue_worker.engines.vllm.host.protocol import StartError
+from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.identity import identify
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
@@ -51,7 +51,7 @@ def fingerprint(folder: Path, backend: str = "FLASH_ATTN", **changes) -> str:
     ],
 )
 def test_refusals_name_their_cause(changes: dict, message: str) -> None:
-    with pytest.raises(StartError, match=message):
+    with pytest.raises(HostStartError, match=message):
         check_model(replace(MODEL, **changes))
 
 
@@ -62,7 +62,7 @@ def test_six_cache_groups_become_two_layer_groups() -> None:
 
 
 def test_two_layer_groups_cannot_share_blocks() -> None:
-    with pytest.raises(StartError, match="different shapes"):
+    with pytest.raises(HostStartError, match="different shapes"):
         describe_model(MODEL, [layer(0), layer(1, heads=2)])
 
 

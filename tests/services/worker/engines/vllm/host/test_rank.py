@@ -11,7 +11,7 @@ import torch
 from segue.continuation.layout import LayerSpec
 from segue_worker.engines.vllm.host import rank
 from segue_worker.engines.vllm.host.model import LayerFacts
-from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, StartError, slot_bytes, staging_offset
+from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, HostStartError, slot_bytes, staging_offset
 from segue_worker.engines.vllm.host.rank import CudaLink, Layer, RankCache
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
@@ -108,13 +108,13 @@ def test_layers_in_separate_allocations() -> None:
 def test_the_self_test_finds_one_layer_with_a_wrong_layout(backend: str, update) -> None:
     layers = allocate(order="LBHNC")
     layers[4] = Layer(replace(layers[4].facts, backend=backend), layers[4].cache, update)
-    with pytest.raises(StartError, match=f"self-test failed, because {backend} arranges layer 4"):
+    with pytest.raises(HostStartError, match=f"self-test failed, because {backend} arranges layer 4"):
         assert_copies_match_the_backend([layers])
 
 
 def test_an_unknown_shape_is_refused() -> None:
     layers = [replace(layer, cache=torch.zeros(13, 2, BLOCK, 4 * DIM)) for layer in allocate(backend="ROCM_ATTN")]
-    with pytest.raises(StartError, match=r"ROCM_ATTN.*--attention-backend"):
+    with pytest.raises(HostStartError, match=r"ROCM_ATTN.*--attention-backend"):
         RankCache(MODEL, layers, 0)
 
 
