@@ -72,7 +72,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     # Catalog: maintenance
     "/segue.v1.Catalog/Pin": {Role.OPERATOR},
     "/segue.v1.Catalog/Unpin": {Role.OPERATOR},
-    "/segue.v1.Catalog/ListPins": {Role.OPERATOR},
     "/segue.v1.Catalog/SetRetention": {Role.OPERATOR},
     "/segue.v1.Catalog/ListRetentions": _READERS,
     "/segue.v1.Catalog/CollectGarbage": {Role.OPERATOR},

@@ -63,7 +63,6 @@ def valid_requests() -> list[Message]:
         chunks_pb2.ConfirmRemovalsRequest(volume_id=VOLUME, chunks=tenant.ids(*chunks)),
         chunks_pb2.PinRequest(chunks=tenant.ids(*chunks)),
         chunks_pb2.UnpinRequest(chunks=tenant.ids(*chunks)),
-        chunks_pb2.ListPinsRequest(),
         chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)),
         chunks_pb2.ListChunksRequest(),
         maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1)),

@@ -113,11 +113,6 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
                 _registered_method=True)
-        self.ListPins = channel.unary_unary(
-                '/segue.v1.Catalog/ListPins',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.ListPinsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.ListPinsResponse.FromString,
-                _registered_method=True)
         self.RecordUse = channel.unary_unary(
                 '/segue.v1.Catalog/RecordUse',
                 request_serializer=segue_dot_v1_dot_chunks__pb2.RecordUseRequest.SerializeToString,
@@ -237,7 +232,8 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetName(self, request, context):
-        """SetName replaces the model variants behind a served name. Each variant must be registered.
+        """SetName replaces the model variants behind a served name. Each variant must be registered. Registration only
+        adds variants, so operators use this call to remove retired variants and names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -261,7 +257,7 @@ class CatalogServicer:
 
     def Publish(self, request, context):
         """Publish records chunks whose objects have been uploaded. If a chunk is already published, its recorded receipts are
-        kept and returned, unless their objects were lost.
+        kept, unless their objects were lost.
 
         The call fails with FAILED_PRECONDITION if an object is missing or has the wrong size (reason NOT_DURABLE), if a
         parent is unknown or has lost a full-attention object (MISSING_PARENT), or if garbage collection is deleting an
@@ -302,13 +298,6 @@ class CatalogServicer:
 
     def Unpin(self, request, context):
         """Unpin removes pins.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListPins(self, request, context):
-        """ListPins returns one page of pins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -498,11 +487,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.Unpin,
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.FromString,
                     response_serializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.SerializeToString,
-            ),
-            'ListPins': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListPins,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ListPinsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.ListPinsResponse.SerializeToString,
             ),
             'RecordUse': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordUse,
@@ -958,33 +942,6 @@ class Catalog:
             '/segue.v1.Catalog/Unpin',
             segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
             segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListPins(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/ListPins',
-            segue_dot_v1_dot_chunks__pb2.ListPinsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.ListPinsResponse.FromString,
             options,
             channel_credentials,
             insecure,

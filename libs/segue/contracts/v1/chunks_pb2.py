@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x7f\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\"e\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04\x65tag\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"f\n\x07Replica\x12\x11\n\tvolume_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.segue.v1.ReplicaState\x12\x12\n\ncontent_id\x18\x04 \x01(\t\"\xae\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x15\n\rtokens_sha256\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"Y\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x11\n\tvolume_id\x18\x03 \x01(\t\"O\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12#\n\x08receipts\x18\x03 \x03(\x0b\x32\x11.segue.v1.Receipt\"H\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.Published\x12\x10\n\x08revision\x18\x02 \x01(\x03\"V\n\rReplicaUpdate\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\"\n\x07replica\x18\x03 \x01(\x0b\x32\x11.segue.v1.Replica\"=\n\x11SetReplicaRequest\x12(\n\x07updates\x18\x01 \x03(\x0b\x32\x17.segue.v1.ReplicaUpdate\"7\n\x12SetReplicaResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0f\n\x07unknown\x18\x02 \x03(\t\",\n\x07\x43hunkId\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\")\n\x14WatchRemovalsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\t\";\n\x07Removal\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\"6\n\x0fPendingRemovals\x12#\n\x08removals\x18\x01 \x03(\x0b\x32\x11.segue.v1.Removal\"N\n\x16\x43onfirmRemovalsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\t\x12!\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x11.segue.v1.ChunkId\"+\n\x17\x43onfirmRemovalsResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"b\n\x07PinFact\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\x11\n\tpinned_by\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tpinned_ms\x18\x05 \x01(\x04\"R\n\nPinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\x12\x11\n\tpinned_by\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"0\n\x0bPinResponse\x12\x0f\n\x07unknown\x18\x01 \x03(\t\x12\x10\n\x08revision\x18\x02 \x01(\x03\"1\n\x0cUnpinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"2\n\rUnpinResponse\x12\x0f\n\x07removed\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x03\"M\n\x0fListPinsRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"^\n\x10ListPinsResponse\x12\x1f\n\x04pins\x18\x01 \x03(\x0b\x32\x11.segue.v1.PinFact\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\"5\n\x10RecordUseRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"6\n\x11RecordUseResponse\x12\x0f\n\x07written\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x03\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"\xaf\x01\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x03 \x03(\x0b\x32\x11.segue.v1.Replica\x12\x1e\n\x03pin\x18\x04 \x01(\x0b\x32\x11.segue.v1.PinFact\x12\x14\n\x0clast_use_day\x18\x05 \x01(\r\x12\x10\n\x08use_days\x18\x06 \x01(\r\"f\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03*\x9a\x01\n\x0cReplicaState\x12\x1d\n\x19REPLICA_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13REPLICA_STATE_READY\x10\x02\x12\x19\n\x15REPLICA_STATE_REMOVED\x10\x04\"\x04\x08\x01\x10\x01\"\x04\x08\x03\x10\x03*\x15REPLICA_STATE_COPYING*\x14REPLICA_STATE_FAILEDb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x7f\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\"e\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04\x65tag\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"f\n\x07Replica\x12\x11\n\tvolume_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.segue.v1.ReplicaState\x12\x12\n\ncontent_id\x18\x04 \x01(\t\"\xae\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x15\n\rtokens_sha256\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"Y\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x11\n\tvolume_id\x18\x03 \x01(\t\":\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08J\x04\x08\x03\x10\x04R\x08receipts\"F\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.PublishedJ\x04\x08\x02\x10\x03R\x08revision\"V\n\rReplicaUpdate\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\"\n\x07replica\x18\x03 \x01(\x0b\x32\x11.segue.v1.Replica\"=\n\x11SetReplicaRequest\x12(\n\x07updates\x18\x01 \x03(\x0b\x32\x17.segue.v1.ReplicaUpdate\"5\n\x12SetReplicaResponse\x12\x0f\n\x07unknown\x18\x02 \x03(\tJ\x04\x08\x01\x10\x02R\x08revision\",\n\x07\x43hunkId\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\")\n\x14WatchRemovalsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\t\";\n\x07Removal\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\"6\n\x0fPendingRemovals\x12#\n\x08removals\x18\x01 \x03(\x0b\x32\x11.segue.v1.Removal\"N\n\x16\x43onfirmRemovalsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\t\x12!\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x11.segue.v1.ChunkId\")\n\x17\x43onfirmRemovalsResponseJ\x04\x08\x01\x10\x02R\x08revision\"^\n\x07PinFact\x12\x11\n\tpinned_by\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tpinned_ms\x18\x05 \x01(\x04J\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x0b\x66ingerprintR\x04hash\"R\n\nPinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\x12\x11\n\tpinned_by\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\".\n\x0bPinResponse\x12\x0f\n\x07unknown\x18\x01 \x03(\tJ\x04\x08\x02\x10\x03R\x08revision\"1\n\x0cUnpinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\".\n\rUnpinResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07removedR\x08revision\"5\n\x10RecordUseRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"2\n\x11RecordUseResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07writtenR\x08revision\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"\xaf\x01\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x03 \x03(\x0b\x32\x11.segue.v1.Replica\x12\x1e\n\x03pin\x18\x04 \x01(\x0b\x32\x11.segue.v1.PinFact\x12\x14\n\x0clast_use_day\x18\x05 \x01(\r\x12\x10\n\x08use_days\x18\x06 \x01(\r\"d\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04R\x08revision*\x9a\x01\n\x0cReplicaState\x12\x1d\n\x19REPLICA_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13REPLICA_STATE_READY\x10\x02\x12\x19\n\x15REPLICA_STATE_REMOVED\x10\x04\"\x04\x08\x01\x10\x01\"\x04\x08\x03\x10\x03*\x15REPLICA_STATE_COPYING*\x14REPLICA_STATE_FAILEDb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.chunks_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_REPLICASTATE']._serialized_start=2550
-  _globals['_REPLICASTATE']._serialized_end=2704
+  _globals['_REPLICASTATE']._serialized_start=2332
+  _globals['_REPLICASTATE']._serialized_end=2486
   _globals['_LOOKUPREQUEST']._serialized_start=35
   _globals['_LOOKUPREQUEST']._serialized_end=162
   _globals['_RECEIPT']._serialized_start=164
@@ -48,49 +48,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PUBLISHREQUEST']._serialized_start=742
   _globals['_PUBLISHREQUEST']._serialized_end=831
   _globals['_PUBLISHED']._serialized_start=833
-  _globals['_PUBLISHED']._serialized_end=912
-  _globals['_PUBLISHRESPONSE']._serialized_start=914
-  _globals['_PUBLISHRESPONSE']._serialized_end=986
-  _globals['_REPLICAUPDATE']._serialized_start=988
-  _globals['_REPLICAUPDATE']._serialized_end=1074
-  _globals['_SETREPLICAREQUEST']._serialized_start=1076
-  _globals['_SETREPLICAREQUEST']._serialized_end=1137
-  _globals['_SETREPLICARESPONSE']._serialized_start=1139
-  _globals['_SETREPLICARESPONSE']._serialized_end=1194
-  _globals['_CHUNKID']._serialized_start=1196
-  _globals['_CHUNKID']._serialized_end=1240
-  _globals['_WATCHREMOVALSREQUEST']._serialized_start=1242
-  _globals['_WATCHREMOVALSREQUEST']._serialized_end=1283
-  _globals['_REMOVAL']._serialized_start=1285
-  _globals['_REMOVAL']._serialized_end=1344
-  _globals['_PENDINGREMOVALS']._serialized_start=1346
-  _globals['_PENDINGREMOVALS']._serialized_end=1400
-  _globals['_CONFIRMREMOVALSREQUEST']._serialized_start=1402
-  _globals['_CONFIRMREMOVALSREQUEST']._serialized_end=1480
-  _globals['_CONFIRMREMOVALSRESPONSE']._serialized_start=1482
-  _globals['_CONFIRMREMOVALSRESPONSE']._serialized_end=1525
-  _globals['_PINFACT']._serialized_start=1527
-  _globals['_PINFACT']._serialized_end=1625
-  _globals['_PINREQUEST']._serialized_start=1627
-  _globals['_PINREQUEST']._serialized_end=1709
-  _globals['_PINRESPONSE']._serialized_start=1711
-  _globals['_PINRESPONSE']._serialized_end=1759
-  _globals['_UNPINREQUEST']._serialized_start=1761
-  _globals['_UNPINREQUEST']._serialized_end=1810
-  _globals['_UNPINRESPONSE']._serialized_start=1812
-  _globals['_UNPINRESPONSE']._serialized_end=1862
-  _globals['_LISTPINSREQUEST']._serialized_start=1864
-  _globals['_LISTPINSREQUEST']._serialized_end=1941
-  _globals['_LISTPINSRESPONSE']._serialized_start=1943
-  _globals['_LISTPINSRESPONSE']._serialized_end=2037
-  _globals['_RECORDUSEREQUEST']._serialized_start=2039
-  _globals['_RECORDUSEREQUEST']._serialized_end=2092
-  _globals['_RECORDUSERESPONSE']._serialized_start=2094
-  _globals['_RECORDUSERESPONSE']._serialized_end=2148
-  _globals['_LISTCHUNKSREQUEST']._serialized_start=2150
-  _globals['_LISTCHUNKSREQUEST']._serialized_end=2265
-  _globals['_LISTEDCHUNK']._serialized_start=2268
-  _globals['_LISTEDCHUNK']._serialized_end=2443
-  _globals['_LISTCHUNKSRESPONSE']._serialized_start=2445
-  _globals['_LISTCHUNKSRESPONSE']._serialized_end=2547
+  _globals['_PUBLISHED']._serialized_end=891
+  _globals['_PUBLISHRESPONSE']._serialized_start=893
+  _globals['_PUBLISHRESPONSE']._serialized_end=963
+  _globals['_REPLICAUPDATE']._serialized_start=965
+  _globals['_REPLICAUPDATE']._serialized_end=1051
+  _globals['_SETREPLICAREQUEST']._serialized_start=1053
+  _globals['_SETREPLICAREQUEST']._serialized_end=1114
+  _globals['_SETREPLICARESPONSE']._serialized_start=1116
+  _globals['_SETREPLICARESPONSE']._serialized_end=1169
+  _globals['_CHUNKID']._serialized_start=1171
+  _globals['_CHUNKID']._serialized_end=1215
+  _globals['_WATCHREMOVALSREQUEST']._serialized_start=1217
+  _globals['_WATCHREMOVALSREQUEST']._serialized_end=1258
+  _globals['_REMOVAL']._serialized_start=1260
+  _globals['_REMOVAL']._serialized_end=1319
+  _globals['_PENDINGREMOVALS']._serialized_start=1321
+  _globals['_PENDINGREMOVALS']._serialized_end=1375
+  _globals['_CONFIRMREMOVALSREQUEST']._serialized_start=1377
+  _globals['_CONFIRMREMOVALSREQUEST']._serialized_end=1455
+  _globals['_CONFIRMREMOVALSRESPONSE']._serialized_start=1457
+  _globals['_CONFIRMREMOVALSRESPONSE']._serialized_end=1498
+  _globals['_PINFACT']._serialized_start=1500
+  _globals['_PINFACT']._serialized_end=1594
+  _globals['_PINREQUEST']._serialized_start=1596
+  _globals['_PINREQUEST']._serialized_end=1678
+  _globals['_PINRESPONSE']._serialized_start=1680
+  _globals['_PINRESPONSE']._serialized_end=1726
+  _globals['_UNPINREQUEST']._serialized_start=1728
+  _globals['_UNPINREQUEST']._serialized_end=1777
+  _globals['_UNPINRESPONSE']._serialized_start=1779
+  _globals['_UNPINRESPONSE']._serialized_end=1825
+  _globals['_RECORDUSEREQUEST']._serialized_start=1827
+  _globals['_RECORDUSEREQUEST']._serialized_end=1880
+  _globals['_RECORDUSERESPONSE']._serialized_start=1882
+  _globals['_RECORDUSERESPONSE']._serialized_end=1932
+  _globals['_LISTCHUNKSREQUEST']._serialized_start=1934
+  _globals['_LISTCHUNKSREQUEST']._serialized_end=2049
+  _globals['_LISTEDCHUNK']._serialized_start=2052
+  _globals['_LISTEDCHUNK']._serialized_end=2227
+  _globals['_LISTCHUNKSRESPONSE']._serialized_start=2229
+  _globals['_LISTCHUNKSRESPONSE']._serialized_end=2329
 # @@protoc_insertion_point(module_scope)

@@ -111,22 +111,18 @@ class PublishRequest(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ..., volume_id: _Optional[str] = ...) -> None: ...
 
 class Published(_message.Message):
-    __slots__ = ("hash", "created", "receipts")
+    __slots__ = ("hash", "created")
     HASH_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
-    RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     hash: str
     created: bool
-    receipts: _containers.RepeatedCompositeFieldContainer[Receipt]
-    def __init__(self, hash: _Optional[str] = ..., created: _Optional[bool] = ..., receipts: _Optional[_Iterable[_Union[Receipt, _Mapping]]] = ...) -> None: ...
+    def __init__(self, hash: _Optional[str] = ..., created: _Optional[bool] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
-    __slots__ = ("chunks", "revision")
+    __slots__ = ("chunks",)
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     chunks: _containers.RepeatedCompositeFieldContainer[Published]
-    revision: int
-    def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ...) -> None: ...
 
 class ReplicaUpdate(_message.Message):
     __slots__ = ("fingerprint", "hash", "replica")
@@ -145,12 +141,10 @@ class SetReplicaRequest(_message.Message):
     def __init__(self, updates: _Optional[_Iterable[_Union[ReplicaUpdate, _Mapping]]] = ...) -> None: ...
 
 class SetReplicaResponse(_message.Message):
-    __slots__ = ("revision", "unknown")
-    REVISION_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("unknown",)
     UNKNOWN_FIELD_NUMBER: _ClassVar[int]
-    revision: int
     unknown: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, revision: _Optional[int] = ..., unknown: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, unknown: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChunkId(_message.Message):
     __slots__ = ("fingerprint", "hash")
@@ -191,24 +185,18 @@ class ConfirmRemovalsRequest(_message.Message):
     def __init__(self, volume_id: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
 
 class ConfirmRemovalsResponse(_message.Message):
-    __slots__ = ("revision",)
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    revision: int
-    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class PinFact(_message.Message):
-    __slots__ = ("fingerprint", "hash", "pinned_by", "reason", "pinned_ms")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("pinned_by", "reason", "pinned_ms")
     PINNED_BY_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     PINNED_MS_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    hash: str
     pinned_by: str
     reason: str
     pinned_ms: int
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., pinned_by: _Optional[str] = ..., reason: _Optional[str] = ..., pinned_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, pinned_by: _Optional[str] = ..., reason: _Optional[str] = ..., pinned_ms: _Optional[int] = ...) -> None: ...
 
 class PinRequest(_message.Message):
     __slots__ = ("chunks", "pinned_by", "reason")
@@ -221,12 +209,10 @@ class PinRequest(_message.Message):
     def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ..., pinned_by: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class PinResponse(_message.Message):
-    __slots__ = ("unknown", "revision")
+    __slots__ = ("unknown",)
     UNKNOWN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     unknown: _containers.RepeatedScalarFieldContainer[str]
-    revision: int
-    def __init__(self, unknown: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, unknown: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class UnpinRequest(_message.Message):
     __slots__ = ("chunks",)
@@ -235,32 +221,8 @@ class UnpinRequest(_message.Message):
     def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
 
 class UnpinResponse(_message.Message):
-    __slots__ = ("removed", "revision")
-    REMOVED_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    removed: int
-    revision: int
-    def __init__(self, removed: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
-
-class ListPinsRequest(_message.Message):
-    __slots__ = ("fingerprint", "page_size", "page_token")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    page_size: int
-    page_token: str
-    def __init__(self, fingerprint: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListPinsResponse(_message.Message):
-    __slots__ = ("pins", "next_page_token", "revision")
-    PINS_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    pins: _containers.RepeatedCompositeFieldContainer[PinFact]
-    next_page_token: str
-    revision: int
-    def __init__(self, pins: _Optional[_Iterable[_Union[PinFact, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class RecordUseRequest(_message.Message):
     __slots__ = ("chunks",)
@@ -269,12 +231,8 @@ class RecordUseRequest(_message.Message):
     def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
 
 class RecordUseResponse(_message.Message):
-    __slots__ = ("written", "revision")
-    WRITTEN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    written: int
-    revision: int
-    def __init__(self, written: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ListChunksRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "hash_prefix", "page_size", "page_token")
@@ -307,11 +265,9 @@ class ListedChunk(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., pin: _Optional[_Union[PinFact, _Mapping]] = ..., last_use_day: _Optional[int] = ..., use_days: _Optional[int] = ...) -> None: ...
 
 class ListChunksResponse(_message.Message):
-    __slots__ = ("chunks", "next_page_token", "revision")
+    __slots__ = ("chunks", "next_page_token")
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     chunks: _containers.RepeatedCompositeFieldContainer[ListedChunk]
     next_page_token: str
-    revision: int
-    def __init__(self, chunks: _Optional[_Iterable[_Union[ListedChunk, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, chunks: _Optional[_Iterable[_Union[ListedChunk, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...

@@ -51,24 +51,20 @@ class SetRetentionRequest(_message.Message):
     def __init__(self, retention: _Optional[_Union[Retention, _Mapping]] = ..., reset: _Optional[bool] = ...) -> None: ...
 
 class SetRetentionResponse(_message.Message):
-    __slots__ = ("revision",)
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    revision: int
-    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ListRetentionsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class ListRetentionsResponse(_message.Message):
-    __slots__ = ("default_retention", "owners", "revision")
+    __slots__ = ("default_retention", "owners")
     DEFAULT_RETENTION_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     default_retention: Retention
     owners: _containers.RepeatedCompositeFieldContainer[Retention]
-    revision: int
-    def __init__(self, default_retention: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, default_retention: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ...) -> None: ...
 
 class Collected(_message.Message):
     __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "volume_id", "bytes")
@@ -127,20 +123,18 @@ class CollectGarbageRequest(_message.Message):
     def __init__(self, dry_run: _Optional[bool] = ...) -> None: ...
 
 class CollectGarbageResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "revision", "bucket_owner_mismatch")
+    __slots__ = ("phase", "collected", "totals", "done", "bucket_owner_mismatch")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     BUCKET_OWNER_MISMATCH_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
-    revision: int
     bucket_owner_mismatch: bool
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ..., bucket_owner_mismatch: _Optional[bool] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., bucket_owner_mismatch: _Optional[bool] = ...) -> None: ...
 
 class PurgeRequest(_message.Message):
     __slots__ = ("owner", "dry_run", "include_pinned")
@@ -153,22 +147,20 @@ class PurgeRequest(_message.Message):
     def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., include_pinned: _Optional[bool] = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "pinned", "volume_ids", "revision")
+    __slots__ = ("phase", "collected", "totals", "done", "pinned", "volume_ids")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
     VOLUME_IDS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     pinned: int
     volume_ids: _containers.RepeatedScalarFieldContainer[str]
-    revision: int
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., volume_ids: _Optional[_Iterable[str]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., volume_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "dry_run")
@@ -193,22 +185,20 @@ class MissingObject(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., group: _Optional[str] = ..., key: _Optional[str] = ...) -> None: ...
 
 class RepairResponse(_message.Message):
-    __slots__ = ("phase", "missing", "collected", "totals", "done", "pinned", "revision")
+    __slots__ = ("phase", "missing", "collected", "totals", "done", "pinned")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     phase: str
     missing: _containers.RepeatedCompositeFieldContainer[MissingObject]
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     pinned: int
-    revision: int
-    def __init__(self, phase: _Optional[str] = ..., missing: _Optional[_Iterable[_Union[MissingObject, _Mapping]]] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., missing: _Optional[_Iterable[_Union[MissingObject, _Mapping]]] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ...) -> None: ...
 
 class RebuildRequest(_message.Message):
     __slots__ = ("fingerprint", "dry_run")
@@ -229,7 +219,7 @@ class UnusableObject(_message.Message):
     def __init__(self, key: _Optional[str] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class RebuildResponse(_message.Message):
-    __slots__ = ("phase", "objects", "read", "published", "already_present", "unusable", "done", "revision")
+    __slots__ = ("phase", "objects", "read", "published", "already_present", "unusable", "done")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
@@ -237,7 +227,6 @@ class RebuildResponse(_message.Message):
     ALREADY_PRESENT_FIELD_NUMBER: _ClassVar[int]
     UNUSABLE_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     phase: str
     objects: int
     read: int
@@ -245,5 +234,4 @@ class RebuildResponse(_message.Message):
     already_present: int
     unusable: _containers.RepeatedCompositeFieldContainer[UnusableObject]
     done: bool
-    revision: int
-    def __init__(self, phase: _Optional[str] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., already_present: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[UnusableObject, _Mapping]]] = ..., done: _Optional[bool] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., already_present: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[UnusableObject, _Mapping]]] = ..., done: _Optional[bool] = ...) -> None: ...

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bsegue/v1/registration.proto\x12\x08segue.v1\"m\n\nLayerGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06layers\x18\x02 \x03(\r\x12\x0e\n\x06window\x18\x03 \x01(\r\x12\x10\n\x08kv_heads\x18\x04 \x01(\r\x12\x10\n\x08head_dim\x18\x05 \x01(\r\x12\r\n\x05\x64type\x18\x06 \x01(\t\"\xbf\x01\n\x05Model\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12$\n\x06groups\x18\x02 \x03(\x0b\x32\x14.segue.v1.LayerGroup\x12\x14\n\x0c\x63hunk_tokens\x18\x03 \x01(\r\x12\x0f\n\x07weights\x18\x04 \x01(\t\x12\x0f\n\x07variant\x18\x05 \x01(\t\x12\x13\n\x0bmax_context\x18\x06 \x01(\r\x12\x1a\n\x12\x63hat_template_hash\x18\x07 \x01(\t\x12\x12\n\nvocab_size\x18\x08 \x01(\r\"\x93\x01\n\x08\x45ndpoint\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x0e\n\x06\x66\x61mily\x18\x05 \x01(\t\x12\x0e\n\x06models\x18\x06 \x03(\t\x12\x16\n\x0e\x63\x61pacity_pages\x18\x07 \x01(\r\x12\x11\n\tvolume_id\x18\x08 \x01(\t\"v\n\x0fRegisterRequest\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Model\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"U\n\x10RegisterResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x10\n\x08lease_id\x18\x02 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\r\x12\x10\n\x08revision\x18\x04 \x01(\x03\"C\n\x10KeepAliveRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x10\n\x08lease_id\x18\x03 \x01(\x03\"K\n\x11KeepAliveResponse\x12\x0e\n\x06ttl_ms\x18\x01 \x01(\r\x12\x14\n\x0clatest_epoch\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"2\n\x11\x44\x65registerRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"7\n\x12\x44\x65registerResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\x17\n\x15WatchEndpointsRequest\"T\n\x0b\x45ndpointMap\x12%\n\tendpoints\x18\x01 \x03(\x0b\x32\x12.segue.v1.Endpoint\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\"\n\x12ResolveNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"H\n\x13ResolveNameResponse\x12\x1f\n\x06models\x18\x01 \x03(\x0b\x32\x0f.segue.v1.Model\x12\x10\n\x08revision\x18\x02 \x01(\x03\"4\n\x0eSetNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66ingerprints\x18\x02 \x03(\t\"#\n\x0fSetNameResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x13\n\x11ListModelsRequest\"0\n\nServedName\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66ingerprints\x18\x02 \x03(\t\"l\n\x12ListModelsResponse\x12#\n\x05names\x18\x01 \x03(\x0b\x32\x14.segue.v1.ServedName\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Model\x12\x10\n\x08revision\x18\x03 \x01(\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bsegue/v1/registration.proto\x12\x08segue.v1\"m\n\nLayerGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06layers\x18\x02 \x03(\r\x12\x0e\n\x06window\x18\x03 \x01(\r\x12\x10\n\x08kv_heads\x18\x04 \x01(\r\x12\x10\n\x08head_dim\x18\x05 \x01(\r\x12\r\n\x05\x64type\x18\x06 \x01(\t\"\xbf\x01\n\x05Model\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12$\n\x06groups\x18\x02 \x03(\x0b\x32\x14.segue.v1.LayerGroup\x12\x14\n\x0c\x63hunk_tokens\x18\x03 \x01(\r\x12\x0f\n\x07weights\x18\x04 \x01(\t\x12\x0f\n\x07variant\x18\x05 \x01(\t\x12\x13\n\x0bmax_context\x18\x06 \x01(\r\x12\x1a\n\x12\x63hat_template_hash\x18\x07 \x01(\t\x12\x12\n\nvocab_size\x18\x08 \x01(\r\"\x93\x01\n\x08\x45ndpoint\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x0e\n\x06\x66\x61mily\x18\x05 \x01(\t\x12\x0e\n\x06models\x18\x06 \x03(\t\x12\x16\n\x0e\x63\x61pacity_pages\x18\x07 \x01(\r\x12\x11\n\tvolume_id\x18\x08 \x01(\t\"v\n\x0fRegisterRequest\x12$\n\x08\x65ndpoint\x18\x01 \x01(\x0b\x32\x12.segue.v1.Endpoint\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Model\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"S\n\x10RegisterResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x10\n\x08lease_id\x18\x02 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\rJ\x04\x08\x04\x10\x05R\x08revision\"C\n\x10KeepAliveRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x10\n\x08lease_id\x18\x03 \x01(\x03\"I\n\x11KeepAliveResponse\x12\x0e\n\x06ttl_ms\x18\x01 \x01(\r\x12\x14\n\x0clatest_epoch\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04R\x08revision\"2\n\x11\x44\x65registerRequest\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"3\n\x12\x44\x65registerResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07removedR\x08revision\"\x17\n\x15WatchEndpointsRequest\"R\n\x0b\x45ndpointMap\x12%\n\tendpoints\x18\x01 \x03(\x0b\x32\x12.segue.v1.Endpoint\x12\x10\n\x08revision\x18\x03 \x01(\x03J\x04\x08\x02\x10\x03R\x04hash\"\"\n\x12ResolveNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"F\n\x13ResolveNameResponse\x12\x1f\n\x06models\x18\x01 \x03(\x0b\x32\x0f.segue.v1.ModelJ\x04\x08\x02\x10\x03R\x08revision\"4\n\x0eSetNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66ingerprints\x18\x02 \x03(\t\"!\n\x0fSetNameResponseJ\x04\x08\x01\x10\x02R\x08revision\"\x13\n\x11ListModelsRequest\"0\n\nServedName\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x66ingerprints\x18\x02 \x03(\t\"j\n\x12ListModelsResponse\x12#\n\x05names\x18\x01 \x03(\x0b\x32\x14.segue.v1.ServedName\x12\x1f\n\x06models\x18\x02 \x03(\x0b\x32\x0f.segue.v1.ModelJ\x04\x08\x03\x10\x04R\x08revisionb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,31 +40,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REGISTERREQUEST']._serialized_start=496
   _globals['_REGISTERREQUEST']._serialized_end=614
   _globals['_REGISTERRESPONSE']._serialized_start=616
-  _globals['_REGISTERRESPONSE']._serialized_end=701
-  _globals['_KEEPALIVEREQUEST']._serialized_start=703
-  _globals['_KEEPALIVEREQUEST']._serialized_end=770
-  _globals['_KEEPALIVERESPONSE']._serialized_start=772
-  _globals['_KEEPALIVERESPONSE']._serialized_end=847
-  _globals['_DEREGISTERREQUEST']._serialized_start=849
-  _globals['_DEREGISTERREQUEST']._serialized_end=899
-  _globals['_DEREGISTERRESPONSE']._serialized_start=901
-  _globals['_DEREGISTERRESPONSE']._serialized_end=956
-  _globals['_WATCHENDPOINTSREQUEST']._serialized_start=958
-  _globals['_WATCHENDPOINTSREQUEST']._serialized_end=981
-  _globals['_ENDPOINTMAP']._serialized_start=983
-  _globals['_ENDPOINTMAP']._serialized_end=1067
-  _globals['_RESOLVENAMEREQUEST']._serialized_start=1069
-  _globals['_RESOLVENAMEREQUEST']._serialized_end=1103
-  _globals['_RESOLVENAMERESPONSE']._serialized_start=1105
-  _globals['_RESOLVENAMERESPONSE']._serialized_end=1177
-  _globals['_SETNAMEREQUEST']._serialized_start=1179
-  _globals['_SETNAMEREQUEST']._serialized_end=1231
-  _globals['_SETNAMERESPONSE']._serialized_start=1233
-  _globals['_SETNAMERESPONSE']._serialized_end=1268
-  _globals['_LISTMODELSREQUEST']._serialized_start=1270
-  _globals['_LISTMODELSREQUEST']._serialized_end=1289
-  _globals['_SERVEDNAME']._serialized_start=1291
-  _globals['_SERVEDNAME']._serialized_end=1339
-  _globals['_LISTMODELSRESPONSE']._serialized_start=1341
-  _globals['_LISTMODELSRESPONSE']._serialized_end=1449
+  _globals['_REGISTERRESPONSE']._serialized_end=699
+  _globals['_KEEPALIVEREQUEST']._serialized_start=701
+  _globals['_KEEPALIVEREQUEST']._serialized_end=768
+  _globals['_KEEPALIVERESPONSE']._serialized_start=770
+  _globals['_KEEPALIVERESPONSE']._serialized_end=843
+  _globals['_DEREGISTERREQUEST']._serialized_start=845
+  _globals['_DEREGISTERREQUEST']._serialized_end=895
+  _globals['_DEREGISTERRESPONSE']._serialized_start=897
+  _globals['_DEREGISTERRESPONSE']._serialized_end=948
+  _globals['_WATCHENDPOINTSREQUEST']._serialized_start=950
+  _globals['_WATCHENDPOINTSREQUEST']._serialized_end=973
+  _globals['_ENDPOINTMAP']._serialized_start=975
+  _globals['_ENDPOINTMAP']._serialized_end=1057
+  _globals['_RESOLVENAMEREQUEST']._serialized_start=1059
+  _globals['_RESOLVENAMEREQUEST']._serialized_end=1093
+  _globals['_RESOLVENAMERESPONSE']._serialized_start=1095
+  _globals['_RESOLVENAMERESPONSE']._serialized_end=1165
+  _globals['_SETNAMEREQUEST']._serialized_start=1167
+  _globals['_SETNAMEREQUEST']._serialized_end=1219
+  _globals['_SETNAMERESPONSE']._serialized_start=1221
+  _globals['_SETNAMERESPONSE']._serialized_end=1254
+  _globals['_LISTMODELSREQUEST']._serialized_start=1256
+  _globals['_LISTMODELSREQUEST']._serialized_end=1275
+  _globals['_SERVEDNAME']._serialized_start=1277
+  _globals['_SERVEDNAME']._serialized_end=1325
+  _globals['_LISTMODELSRESPONSE']._serialized_start=1327
+  _globals['_LISTMODELSRESPONSE']._serialized_end=1433
 # @@protoc_insertion_point(module_scope)

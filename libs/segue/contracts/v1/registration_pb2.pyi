@@ -75,16 +75,14 @@ class RegisterRequest(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
-    __slots__ = ("epoch", "lease_id", "ttl_ms", "revision")
+    __slots__ = ("epoch", "lease_id", "ttl_ms")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     lease_id: int
     ttl_ms: int
-    revision: int
-    def __init__(self, epoch: _Optional[int] = ..., lease_id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., lease_id: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class KeepAliveRequest(_message.Message):
     __slots__ = ("worker", "epoch", "lease_id")
@@ -97,14 +95,12 @@ class KeepAliveRequest(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., lease_id: _Optional[int] = ...) -> None: ...
 
 class KeepAliveResponse(_message.Message):
-    __slots__ = ("ttl_ms", "latest_epoch", "revision")
+    __slots__ = ("ttl_ms", "latest_epoch")
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LATEST_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     ttl_ms: int
     latest_epoch: int
-    revision: int
-    def __init__(self, ttl_ms: _Optional[int] = ..., latest_epoch: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, ttl_ms: _Optional[int] = ..., latest_epoch: _Optional[int] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
     __slots__ = ("worker", "epoch")
@@ -115,26 +111,20 @@ class DeregisterRequest(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class DeregisterResponse(_message.Message):
-    __slots__ = ("removed", "revision")
-    REMOVED_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    removed: bool
-    revision: int
-    def __init__(self, removed: _Optional[bool] = ..., revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class WatchEndpointsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class EndpointMap(_message.Message):
-    __slots__ = ("endpoints", "hash", "revision")
+    __slots__ = ("endpoints", "revision")
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     endpoints: _containers.RepeatedCompositeFieldContainer[Endpoint]
-    hash: str
     revision: int
-    def __init__(self, endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., hash: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class ResolveNameRequest(_message.Message):
     __slots__ = ("name",)
@@ -143,12 +133,10 @@ class ResolveNameRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class ResolveNameResponse(_message.Message):
-    __slots__ = ("models", "revision")
+    __slots__ = ("models",)
     MODELS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     models: _containers.RepeatedCompositeFieldContainer[Model]
-    revision: int
-    def __init__(self, models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ...) -> None: ...
 
 class SetNameRequest(_message.Message):
     __slots__ = ("name", "fingerprints")
@@ -159,10 +147,8 @@ class SetNameRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., fingerprints: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SetNameResponse(_message.Message):
-    __slots__ = ("revision",)
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    revision: int
-    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ListModelsRequest(_message.Message):
     __slots__ = ()
@@ -177,11 +163,9 @@ class ServedName(_message.Message):
     def __init__(self, name: _Optional[str] = ..., fingerprints: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListModelsResponse(_message.Message):
-    __slots__ = ("names", "models", "revision")
+    __slots__ = ("names", "models")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedCompositeFieldContainer[ServedName]
     models: _containers.RepeatedCompositeFieldContainer[Model]
-    revision: int
-    def __init__(self, names: _Optional[_Iterable[_Union[ServedName, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, names: _Optional[_Iterable[_Union[ServedName, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ...) -> None: ...

@@ -151,10 +151,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "Unpin"):
             return await self.pins.unpin(request)
 
-    async def ListPins(self, request: chunks_pb2.ListPinsRequest, context: Any) -> chunks_pb2.ListPinsResponse:
-        with rpc_scope(self.metrics, "ListPins"):
-            return await self.pins.list_page(request)
-
     async def RecordUse(self, request: chunks_pb2.RecordUseRequest, context: Any) -> chunks_pb2.RecordUseResponse:
         with rpc_scope(self.metrics, "RecordUse"):
             return await self.usage.record(request)

@@ -18,11 +18,10 @@ MAX_OPERATIONS = 100
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """A stored key, with the revisions of its creation and last write, and its lease id (0 if it has none)."""
+    """A stored key, with the revision of its last write and its lease id (0 if it has none)."""
 
     key: bytes
     value: bytes
-    create_revision: int
     mod_revision: int
     lease: int
 
@@ -160,7 +159,7 @@ def parse_response(response: Any) -> TxnResult:
 
 def parse_key_value(kv: Any) -> KeyValue:
     """Convert an `mvccpb.KeyValue`."""
-    return KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease)
+    return KeyValue(kv.key, kv.value, kv.mod_revision, kv.lease)
 
 
 def _build_comparison(comparison: Comparison) -> Any:

@@ -6,6 +6,6 @@
 - Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
 - Routing history: `decisions`.
 
-All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retries and paging.
+All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retried writes.
 Any public method can raise `InvalidRequestError` or `EtcdError`, and a write can raise `ContendedError`.
 """

@@ -79,8 +79,8 @@ class DecisionLog:
         index_key = self._keys.decision(day, batch)
         object_key = batch_object_key(self._keys, index_key)
         await self._store.put(object_key, body)
-        result = await self._etcd.transact(success=[Put(index_key, encode_json(summary))])
-        return decisions_pb2.AppendDecisionsResponse(key=object_key, size=len(body), revision=result.revision)
+        await self._etcd.transact(success=[Put(index_key, encode_json(summary))])
+        return decisions_pb2.AppendDecisionsResponse()
 
     async def list_page(self, query: decisions_pb2.ListDecisionsRequest) -> decisions_pb2.ListDecisionsResponse:
         """Return one page of matching records, newest first.
@@ -99,7 +99,7 @@ class DecisionLog:
         result = await self._etcd.read([GetRange(prefix, end, _BATCHES_PER_PAGE, descending=True)])
         (entries,) = result.reads
 
-        response = decisions_pb2.ListDecisionsResponse(revision=result.revision)
+        response = decisions_pb2.ListDecisionsResponse()
         async for entry, records in self._search_lazily(entries, query, page_size):
             batch = entry.key.removeprefix(prefix).decode()
             offset = int(resume_offset) if batch == resume_batch else 0
@@ -122,15 +122,13 @@ class DecisionLog:
             raise InvalidRequestError("request_id", request_id, "expected a request id")
         query = decisions_pb2.ListDecisionsRequest(request_id=request_id)
         records: list[decisions_pb2.DecisionRecord] = []
-        revision = 0
         async for entries in self._etcd.scan(self._keys.decisions):
             for matches in await gather(self._search_batch(entry, query) for entry in entries):
                 records += matches
-            revision = max(revision, *(entry.mod_revision for entry in entries))
         if not records:
             raise UnknownDecisionError(request_id)
         records.sort(key=lambda record: (record.decided_ms, record.plan_id))
-        return decisions_pb2.GetDecisionResponse(records=records, revision=revision)
+        return decisions_pb2.GetDecisionResponse(records=records)
 
     async def _search_lazily(
         self, entries: Sequence[KeyValue], query: decisions_pb2.ListDecisionsRequest, page_size: int

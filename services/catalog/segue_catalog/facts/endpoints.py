@@ -11,14 +11,12 @@ import time
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 
-from blake3 import blake3
-
 from segue.contracts.v1 import registration_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import KeyValue
 from segue_catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, watch_prefix
-from segue_catalog.facts.schema import Keys, encode_proto, last_part
+from segue_catalog.facts.schema import Keys, last_part
 from segue_catalog.metrics import CatalogMetrics
 
 
@@ -103,23 +101,12 @@ class EndpointWatcher:
             elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
                 self._endpoints[key] = registration_pb2.Endpoint.FromString(kv.value)
         endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
-        digest = map_hash(endpoints)
-        if self._map is not None and self._map.hash == digest:
+        if self._map is not None and list(self._map.endpoints) == endpoints:
             return
-        self._map = registration_pb2.EndpointMap(endpoints=endpoints, hash=digest, revision=revision)
+        self._map = registration_pb2.EndpointMap(endpoints=endpoints, revision=revision)
         self._volumes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
         async with self._changed:
             self._changed.notify_all()
 
     def _lag_s(self) -> float:
         return 0.0 if self._disconnected_at is None else time.monotonic() - self._disconnected_at
-
-
-def map_hash(endpoints: list[registration_pb2.Endpoint]) -> str:
-    """Return the hex BLAKE3 hash of the serialized endpoints, each prefixed with its length."""
-    hasher = blake3()
-    for endpoint in endpoints:
-        encoded = encode_proto(endpoint)
-        hasher.update(len(encoded).to_bytes(4, "little"))
-        hasher.update(encoded)
-    return hasher.hexdigest()

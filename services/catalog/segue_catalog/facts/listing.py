@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from segue.contracts.v1 import chunks_pb2
+from segue_catalog.errors import InvalidRequestError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Get, GetPrefix, Read
-from segue_catalog.facts.access import read_page
+from segue_catalog.etcd.transaction import Get, GetPrefix, GetRange, KeyValue, Read, prefix_end
 from segue_catalog.facts.replicas import decode_replicas
 from segue_catalog.facts.retention import ChunkUsage, decode_pin
 from segue_catalog.facts.schema import Keys, day_of
-from segue_catalog.facts.validation import check_filters
+from segue_catalog.facts.validation import check_at_most, check_filters
 from segue_catalog.parallel import batched
 
 MAX_CHUNKS_PER_PAGE = 500
@@ -25,9 +25,10 @@ async def list_chunks(
     prefix = keys.records("chunks", request.fingerprint)
     if request.fingerprint:
         prefix += request.hash_prefix.encode()
-    page = await read_page(etcd, keys, prefix, request.page_token, request.page_size, MAX_CHUNKS_PER_PAGE)
-    response = chunks_pb2.ListChunksResponse(next_page_token=page.next_token, revision=page.revision)
-    for kv in page.kvs:
+    check_at_most("page_size", request.page_size, MAX_CHUNKS_PER_PAGE)
+    kvs, next_token = await _read_page(etcd, keys, prefix, request.page_token, request.page_size or MAX_CHUNKS_PER_PAGE)
+    response = chunks_pb2.ListChunksResponse(next_page_token=next_token)
+    for kv in kvs:
         _, fingerprint, chunk_hash = keys.split(kv.key)
         if chunk_hash.startswith(request.hash_prefix):
             chunk = chunks_pb2.Chunk.FromString(kv.value)
@@ -36,6 +37,27 @@ async def list_chunks(
     if response.chunks:
         await _add_details(etcd, keys, response.chunks)
     return response
+
+
+async def _read_page(
+    etcd: EtcdClient, keys: Keys, prefix: bytes, token: str, size: int
+) -> tuple[tuple[KeyValue, ...], str]:
+    """Return the next `size` keys under `prefix`, and the next page's token, which is empty after the last page.
+
+    A page token is the last key of the previous page without the cluster's prefix, so any catalog process can
+    continue a listing.
+
+    Raises:
+        InvalidRequestError: If the token belongs to another listing.
+    """
+    start = prefix
+    if token:
+        last_key = (keys.prefix + token).encode()
+        if not last_key.startswith(prefix):
+            raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
+        start = last_key + b"\0"
+    (kvs,) = (await etcd.read([GetRange(start, prefix_end(prefix), size)])).reads
+    return kvs, kvs[-1].key.decode().removeprefix(keys.prefix) if len(kvs) == size else ""
 
 
 async def _add_details(etcd: EtcdClient, keys: Keys, chunks: Sequence[chunks_pb2.ListedChunk]) -> None:
@@ -50,4 +72,4 @@ async def _add_details(etcd: EtcdClient, keys: Keys, chunks: Sequence[chunks_pb2
         listed.use_days = usage.days_used
         listed.replicas.extend(decode_replicas(replicas))
         if pins:
-            listed.pin.CopyFrom(decode_pin(keys, pins[0]))
+            listed.pin.CopyFrom(decode_pin(pins[0].value))

@@ -95,7 +95,7 @@ class ModelRegistry:
             raise UnknownNameError(name)
         result = await self._etcd.read([Get(self._keys.model(fingerprint)) for fingerprint in json.loads(stored.value)])
         models = [registration_pb2.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
-        return registration_pb2.ResolveNameResponse(models=models, revision=result.revision)
+        return registration_pb2.ResolveNameResponse(models=models)
 
     async def set_name(self, request: registration_pb2.SetNameRequest) -> registration_pb2.SetNameResponse:
         """Replace the models behind a served name, or delete the name if the list is empty.
@@ -121,13 +121,13 @@ class ModelRegistry:
         if not result.succeeded:
             unknown = [fingerprint for fingerprint, kvs in zip(fingerprints, result.reads, strict=True) if not kvs]
             raise UnknownModelError(unknown)
-        return registration_pb2.SetNameResponse(revision=result.revision)
+        return registration_pb2.SetNameResponse()
 
     async def list_models(self) -> registration_pb2.ListModelsResponse:
         """Return all served names and models from one snapshot."""
         result = await self._etcd.read([GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
         names, models = result.reads
-        response = registration_pb2.ListModelsResponse(revision=result.revision)
+        response = registration_pb2.ListModelsResponse()
         for kv in names:
             response.names.add(name=kv.key.removeprefix(self._keys.names).decode(), fingerprints=json.loads(kv.value))
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)

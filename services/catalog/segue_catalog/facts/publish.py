@@ -177,7 +177,7 @@ class _PublishCall:
 
     async def attempt(self) -> chunks_pb2.PublishResponse | None:
         """Read, plan, verify and write. Return `None` if a transaction conflicted with another write."""
-        revision = await self._read_records()
+        await self._read_records()
         await self._verify_parent_objects()
         plans = self._plan(await self._stale_receipt_keys())
         self._check_garbage(plans.values())
@@ -191,15 +191,13 @@ class _PublishCall:
                 self._is_retry = True
                 return None
             self._created |= transaction.created
-            revision = result.revision
-        response = chunks_pb2.PublishResponse(revision=revision)
+        response = chunks_pb2.PublishResponse()
         for chunk in self._chunks:
-            receipts = plans[chunk.hash].chunk.receipts
-            response.chunks.add(hash=chunk.hash, created=chunk.hash in self._created, receipts=receipts)
+            response.chunks.add(hash=chunk.hash, created=chunk.hash in self._created)
         return response
 
-    async def _read_records(self) -> int:
-        """Refresh `_stored` and return the revision read."""
+    async def _read_records(self) -> None:
+        """Refresh `_stored`."""
         keys, fingerprint = self._keys, self._fingerprint
         wanted: list[bytes] = []
         for chunk in self._chunks:
@@ -213,7 +211,6 @@ class _PublishCall:
                 wanted.append(keys.garbage(fingerprint, chunk.hash))
         result = await self._etcd.read([Get(key) for key in dict.fromkeys(wanted)])
         self._stored = result.by_key()
-        return result.revision
 
     def _stored_chunk(self, chunk_hash: str) -> chunks_pb2.Chunk | None:
         stored = self._stored.get(self._keys.chunk(self._fingerprint, chunk_hash))

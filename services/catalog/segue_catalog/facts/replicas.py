@@ -60,10 +60,10 @@ async def set_replicas(
         _check_update(update)
         key = keys.replica(update.fingerprint, update.hash, update.replica.volume_id)
         by_record.setdefault(ChunkRecord(update.fingerprint, update.hash, key), []).append(update.replica)
-    result = await update_chunk_records(
+    unknown = await update_chunk_records(
         etcd, keys, by_record, lambda record, stored: replica_write(record.key, stored, by_record[record])
     )
-    return chunks_pb2.SetReplicaResponse(unknown=result.unknown, revision=result.revision)
+    return chunks_pb2.SetReplicaResponse(unknown=unknown)
 
 
 def _check_update(update: chunks_pb2.ReplicaUpdate) -> None:

@@ -14,10 +14,10 @@ from cachetools import LRUCache
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Delete, GetPrefix, KeyValue, Put
-from segue_catalog.facts.access import ChunkRecord, delete_keys, read_page, update_chunk_records
+from segue_catalog.etcd.transaction import Delete, GetPrefix, Put
+from segue_catalog.facts.access import ChunkRecord, delete_keys, update_chunk_records
 from segue_catalog.facts.schema import Keys, day_of, encode_json, last_part
-from segue_catalog.facts.validation import check_at_most, check_chunk_id, check_filters, check_owner, check_text
+from segue_catalog.facts.validation import check_at_most, check_chunk_id, check_owner, check_text
 
 MAX_RETENTION_DAYS = 36_500
 MAX_PINS_PER_CALL = 1_000
@@ -52,21 +52,19 @@ class Retentions:
         )
         key = self._keys.retention(retention.owner)
         write = Delete(key) if request.reset else Put(key, encode_json(asdict(limits)))
-        result = await self._etcd.transact(success=[write])
-        return maintenance_pb2.SetRetentionResponse(revision=result.revision)
+        await self._etcd.transact(success=[write])
+        return maintenance_pb2.SetRetentionResponse()
 
-    async def read_overrides(self) -> tuple[dict[str, RetentionLimits], int]:
-        """Return the overrides by owner id, and etcd's revision."""
+    async def read_overrides(self) -> dict[str, RetentionLimits]:
+        """Return the overrides by owner id."""
         result = await self._etcd.read([GetPrefix(self._keys.retentions)])
-        overrides = {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) for kv in result.reads[0]}
-        return overrides, result.revision
+        return {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) for kv in result.reads[0]}
 
     async def list_all(self) -> maintenance_pb2.ListRetentionsResponse:
-        overrides, revision = await self.read_overrides()
+        overrides = await self.read_overrides()
         return maintenance_pb2.ListRetentionsResponse(
             default_retention=maintenance_pb2.Retention(**asdict(self.default)),
             owners=[maintenance_pb2.Retention(owner=owner, **asdict(limits)) for owner, limits in overrides.items()],
-            revision=revision,
         )
 
 
@@ -83,34 +81,20 @@ class Pins:
         check_text("reason", request.reason, _MAX_REASON_BYTES)
         records = _checked_records(request.chunks, self._keys.pin, MAX_PINS_PER_CALL)
         value = encode_json({"who": request.pinned_by, "why": request.reason, "pinned_ms": self._now_ms()})
-        result = await update_chunk_records(
+        unknown = await update_chunk_records(
             self._etcd, self._keys, records, lambda record, _stored: Put(record.key, value)
         )
-        return chunks_pb2.PinResponse(unknown=result.unknown, revision=result.revision)
+        return chunks_pb2.PinResponse(unknown=unknown)
 
     async def unpin(self, request: chunks_pb2.UnpinRequest) -> chunks_pb2.UnpinResponse:
         records = _checked_records(request.chunks, self._keys.pin, MAX_PINS_PER_CALL)
-        removed, revision = await delete_keys(self._etcd, [record.key for record in records])
-        return chunks_pb2.UnpinResponse(removed=removed, revision=revision)
-
-    async def list_page(self, request: chunks_pb2.ListPinsRequest) -> chunks_pb2.ListPinsResponse:
-        check_filters(request.fingerprint)
-        prefix = self._keys.records("pins", request.fingerprint)
-        page = await read_page(self._etcd, self._keys, prefix, request.page_token, request.page_size, MAX_PINS_PER_CALL)
-        pins = [decode_pin(self._keys, kv) for kv in page.kvs]
-        return chunks_pb2.ListPinsResponse(pins=pins, next_page_token=page.next_token, revision=page.revision)
+        await delete_keys(self._etcd, [record.key for record in records])
+        return chunks_pb2.UnpinResponse()
 
 
-def decode_pin(keys: Keys, kv: KeyValue) -> chunks_pb2.PinFact:
-    _, fingerprint, chunk_hash = keys.split(kv.key)
-    fields = json.loads(kv.value)
-    return chunks_pb2.PinFact(
-        fingerprint=fingerprint,
-        hash=chunk_hash,
-        pinned_by=fields["who"],
-        reason=fields["why"],
-        pinned_ms=fields["pinned_ms"],
-    )
+def decode_pin(value: bytes) -> chunks_pb2.PinFact:
+    fields = json.loads(value)
+    return chunks_pb2.PinFact(pinned_by=fields["who"], reason=fields["why"], pinned_ms=fields["pinned_ms"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,12 +143,11 @@ class UsageRecorder:
             value = ChunkUsage.decode(stored).used_on(today).encode()
             return None if value == stored else Put(record.key, value)
 
-        result = await update_chunk_records(self._etcd, self._keys, pending, plan_write)
-        unknown = set(result.unknown)
+        unknown = set(await update_chunk_records(self._etcd, self._keys, pending, plan_write))
         for record in pending:
             if record.hash not in unknown:
                 self._recorded_day[record.key] = today
-        return chunks_pb2.RecordUseResponse(written=result.written, revision=result.revision)
+        return chunks_pb2.RecordUseResponse()
 
 
 def _checked_records(

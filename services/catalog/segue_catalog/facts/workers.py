@@ -97,9 +97,7 @@ class WorkerRegistrar:
         result = await self._etcd.transact(compare=compare, success=writes)
         if not result.succeeded:
             return None
-        return registration_pb2.RegisterResponse(
-            epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000, revision=result.revision
-        )
+        return registration_pb2.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000)
 
     async def keep_alive(self, request: registration_pb2.KeepAliveRequest) -> registration_pb2.KeepAliveResponse:
         """Extend a worker's lease.
@@ -120,9 +118,7 @@ class WorkerRegistrar:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
             if not endpoints or endpoints[0].lease != lease:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
-        return registration_pb2.KeepAliveResponse(
-            ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, revision=result.revision
-        )
+        return registration_pb2.KeepAliveResponse(ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch)
 
     async def deregister(self, request: registration_pb2.DeregisterRequest) -> registration_pb2.DeregisterResponse:
         """Remove the worker's endpoint if it belongs to the caller's epoch."""
@@ -130,16 +126,11 @@ class WorkerRegistrar:
         key = self._keys.endpoint(request.worker)
 
         async def try_deregister() -> registration_pb2.DeregisterResponse | None:
-            current = await self._etcd.read([Get(key)])
-            stored = current.by_key().get(key)
+            stored = await self._etcd.get(key)
             if stored is None or registration_pb2.Endpoint.FromString(stored.value).epoch != request.epoch:
-                return registration_pb2.DeregisterResponse(removed=False, revision=current.revision)
+                return registration_pb2.DeregisterResponse()
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
-            return (
-                registration_pb2.DeregisterResponse(removed=True, revision=result.revision)
-                if result.succeeded
-                else None
-            )
+            return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
 

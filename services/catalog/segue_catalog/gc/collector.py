@@ -92,14 +92,12 @@ class Collector:
                     yield maintenance_pb2.CollectGarbageResponse(
                         phase=name, collected=run.take_reported(), totals=run.totals
                     )
-            revision = await self._etcd.revision()
         # The lock is released first, so that a client can start another job as soon as it sees `done`.
         yield maintenance_pb2.CollectGarbageResponse(
             collected=run.take_reported(),
             totals=run.totals,
             done=True,
             bucket_owner_mismatch=not owns_bucket,
-            revision=revision,
         )
 
     def _phases(self, run: Run, owns_bucket: bool) -> Iterator[tuple[str, Phase]]:
@@ -116,7 +114,7 @@ class Collector:
             yield "uploads", abort_stale_uploads(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
-        overrides, _ = await self._retentions.read_overrides()
+        overrides = await self._retentions.read_overrides()
         for fingerprint in await list_fingerprints(run):
             chunks = await snapshot_chunks(run, fingerprint)
             yield
@@ -152,9 +150,8 @@ class Collector:
                     break
             async for _ in remove_responses(run, owner):
                 yield maintenance_pb2.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
-            revision = await self._etcd.revision()
         yield maintenance_pb2.PurgeResponse(
-            totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes), revision=revision
+            totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes)
         )
 
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
@@ -182,8 +179,7 @@ class Collector:
                     yield maintenance_pb2.RepairResponse(
                         phase="chunks", collected=run.take_reported(), totals=run.totals
                     )
-            revision = await self._etcd.revision()
-        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned, revision=revision)
+        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned)
 
     async def _require_ownership(self) -> None:
         if not await self._ownership.is_verified():

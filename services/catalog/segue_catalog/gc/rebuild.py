@@ -102,7 +102,6 @@ class Rebuild:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
             await ownership.adopt()
         self._progress.done = True
-        self._progress.revision = await self._etcd.revision()
         yield self._take_progress()
 
     async def _candidates(self, page: Sequence[ListedObject]) -> list[tuple[ObjectKey, int]]:

@@ -34,10 +34,11 @@ def decision(
     return record
 
 
-async def append(
-    catalog: RunningCatalog, *records: decisions_pb2.DecisionRecord
-) -> decisions_pb2.AppendDecisionsResponse:
-    return await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=records))
+async def append(catalog: RunningCatalog, *records: decisions_pb2.DecisionRecord) -> set[str]:
+    """Append a batch and return the keys of the objects that this added to the bucket."""
+    before = await catalog.objects()
+    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=records))
+    return await catalog.objects() - before
 
 
 async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
@@ -53,17 +54,17 @@ async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
 
 async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
     record = decision("request", 1_000, declined_by="w1")
-    appended = await append(catalog, record)
+    (key,) = await append(catalog, record)
     response = await catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="request"))
-    assert list(response.records) == [record] and response.revision and appended.revision
-    body = await catalog.store.read(appended.key)
-    assert len(body) == appended.size and body.count(b"\n") == 1
+    assert list(response.records) == [record]
+    assert (await catalog.store.read(key)).count(b"\n") == 1
     await expect_error(catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
 
 
 async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> None:
     records = [decision(f"r{index}", 5_000 + index) for index in range(20)]
-    assert (await append(catalog, *records)).key == (await append(catalog, *reversed(records))).key
+    assert len(await append(catalog, *records)) == 1
+    assert not await append(catalog, *reversed(records))
     assert len(await listed_ids(catalog)) == 20
 
 
@@ -79,9 +80,9 @@ async def test_pages_run_from_newest_to_oldest_across_batches(
 
 
 async def test_listing_does_not_read_batches_beyond_its_page(catalog: RunningCatalog) -> None:
-    older = await append(catalog, decision("older", 1_000))
+    (older,) = await append(catalog, decision("older", 1_000))
     await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
-    await catalog.store.put(older.key, b"reading this would be counted")
+    await catalog.store.put(older, b"reading this would be counted")
     assert len((await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest(page_size=2))).records) == 2
     assert catalog.metric("segue_catalog_unreadable_decisions_total") == 0
 
@@ -112,11 +113,11 @@ async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
 
 async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: RunningCatalog) -> None:
     await append(catalog, decision("intact", 1_000))
-    key = (await append(catalog, decision("corrupt", 2_000))).key
+    (key,) = await append(catalog, decision("corrupt", 2_000))
     await catalog.store.put(key, b'{"request_id":"forged"}\n')
     assert await listed_ids(catalog) == ["intact"]
     assert catalog.metric("segue_catalog_unreadable_decisions_total") == 1
-    assert (await append(catalog, decision("corrupt", 2_000))).key == key
+    assert not await append(catalog, decision("corrupt", 2_000))
     assert await listed_ids(catalog) == ["corrupt", "intact"]
 
 

@@ -40,10 +40,11 @@ def created(results: list[chunks_pb2.Published]) -> list[bool]:
 async def test_publishing_is_idempotent_and_visible_to_lookups(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = tenant.chain(TOKENS)
     await catalog.upload(tenant, chunks)
-    first, second = await catalog.publish(tenant, chunks), await catalog.publish(tenant, chunks)
-    assert (created(first), created(second)) == ([True] * 4, [False] * 4)
-    assert all(receipt.etag for result in first for receipt in result.receipts)
-    assert [result.receipts for result in second] == [result.receipts for result in first]
+    assert created(await catalog.publish(tenant, chunks)) == [True] * 4
+    recorded = await catalog.chunks()
+    assert all(receipt.etag for listed in recorded.values() for receipt in listed.chunk.receipts)
+    assert created(await catalog.publish(tenant, chunks)) == [False] * 4
+    assert await catalog.chunks() == recorded
     response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
     assert found_hashes(response) == hashes(chunks) and response.entries[0].chunk.created_ms > 0
 
@@ -129,7 +130,8 @@ async def test_conflict_within_one_call_writes_nothing(catalog: RunningCatalog, 
 async def test_first_receipt_wins_over_different_bytes(catalog: RunningCatalog, tenant: Tenant) -> None:
     first = await catalog.checkpoint(tenant, ONE_CHUNK)
     results = await catalog.publish(tenant, tenant.chain(ONE_CHUNK, seed=1))
-    assert created(results) == [False] and object_keys(results) == object_keys(first)
+    (listed,) = (await catalog.chunks()).values()
+    assert created(results) == [False] and object_keys([listed.chunk]) == object_keys(first)
 
 
 async def test_sliding_window_group_can_be_added_only_after_the_full_attention_group(
@@ -140,8 +142,8 @@ async def test_sliding_window_group_can_be_added_only_after_the_full_attention_g
     assert await rejection(catalog, tenant, windowed) == "MISSING_GROUP"
     assert created(await catalog.publish(tenant, full)) == [True]
     (result,) = await catalog.publish(tenant, windowed)
-    assert not result.created and [receipt.group for receipt in result.receipts] == [FULL, WINDOWED]
-    assert (await catalog.chunks())[result.hash].chunk.receipts == result.receipts
+    receipts = (await catalog.chunks())[result.hash].chunk.receipts
+    assert not result.created and [receipt.group for receipt in receipts] == [FULL, WINDOWED]
 
 
 async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
@@ -153,10 +155,11 @@ async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
     async with catalog.second_instance() as other:
         calls = zip([catalog, other] * 3, chains, strict=True)
         responses = await gather(instance.publish(tenant, chunks) for instance, chunks in calls)
-    for results in zip(*responses, strict=True):
-        assert sum(created(results)) == 1
-        assert len({result.receipts[0].content_id for result in results}) == 1
-    assert len(await catalog.chunks()) == 4
+    recorded = await catalog.chunks()
+    assert len(recorded) == 4
+    for index, results in enumerate(zip(*responses, strict=True)):
+        (winner,) = (chunks[index] for chunks, result in zip(chains, results, strict=True) if result.created)
+        assert object_keys([recorded[winner.hash].chunk]) == object_keys([winner])
 
 
 async def test_replicas_on_the_publishers_volume_are_merged(catalog: RunningCatalog, tenant: Tenant) -> None:

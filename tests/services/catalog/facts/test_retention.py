@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue_catalog.etcd.transaction import GetPrefix, KeyValue
 from segue_catalog.facts.retention import ChunkUsage
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant, hashes, hex_id
 from tests.services.catalog.support.server import RunningCatalog, invalid_field
 
 
+async def stored_uses(catalog: RunningCatalog) -> set[KeyValue]:
+    """Return the usage records. Each includes the revision of its last write."""
+    return set((await catalog.etcd.read([GetPrefix(catalog.keys.records("uses"))])).reads[0])
+
+
 async def record_use(catalog: RunningCatalog, tenant: Tenant, *chunks: chunks_pb2.Chunk) -> int:
     """Record a use and return the number of etcd keys written."""
-    return (await catalog.stub.RecordUse(chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)))).written
+    before = await stored_uses(catalog)
+    await catalog.stub.RecordUse(chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)))
+    return len(await stored_uses(catalog) - before)
 
 
 async def test_retention_override_can_be_set_and_reset(catalog: RunningCatalog) -> None:
@@ -28,10 +36,10 @@ async def test_pin_can_be_replaced_listed_and_removed(
     response = await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[1], unknown), pinned_by="ann"))
     assert response.unknown == [unknown.hash]
     await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[1]), pinned_by="bob", reason="demo"))
-    (pin,) = (await catalog.stub.ListPins(chunks_pb2.ListPinsRequest(fingerprint=tenant.fingerprint))).pins
-    assert (pin.hash, pin.pinned_by, pin.reason) == (chain[1].hash, "bob", "demo")
-    assert (await catalog.stub.Unpin(chunks_pb2.UnpinRequest(chunks=tenant.ids(*chain)))).removed == 1
-    assert not (await catalog.stub.ListPins(chunks_pb2.ListPinsRequest())).pins
+    (pinned,) = (listed for listed in (await catalog.chunks()).values() if listed.HasField("pin"))
+    assert (pinned.chunk.hash, pinned.pin.pinned_by, pinned.pin.reason) == (chain[1].hash, "bob", "demo")
+    await catalog.stub.Unpin(chunks_pb2.UnpinRequest(chunks=tenant.ids(*chain)))
+    assert not (await catalog.etcd.read([GetPrefix(catalog.keys.records("pins"))])).by_key()
 
 
 async def test_usage_is_written_once_per_day_across_instances(

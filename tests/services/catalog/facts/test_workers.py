@@ -10,7 +10,6 @@ from aetcd import rpc
 
 from segue.contracts.v1 import registration_pb2
 from segue_catalog.etcd.transaction import Put
-from segue_catalog.facts.endpoints import map_hash
 from segue_catalog.server import unix_ms
 from segue_cli.embedded.polling import poll
 from tests.services.catalog.support.factories import make_model, registration
@@ -89,7 +88,7 @@ async def test_replaced_process_cannot_disturb_its_successor(catalog: RunningCat
     assert (await keep_alive(catalog, old)).latest_epoch == new.epoch > old.epoch
     error = await expect_error(catalog.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
     assert error.reason == "DUPLICATE_WORKER" and error.values["latest_epoch"] == str(new.epoch)
-    assert not (await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=old.epoch))).removed
+    await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=old.epoch))
     await catalog.etcd.revoke_lease(old.lease_id)
     assert (await keep_alive(catalog, new)).ttl_ms == new.ttl_ms
     assert (await catalog.wait_for_workers("w", epoch=new.epoch)).endpoints[0].address == "10.0.0.2:2"
@@ -106,21 +105,26 @@ async def test_deregister_removes_the_endpoint_and_is_idempotent(catalog: Runnin
     registered = await catalog.stub.Register(registration("w"))
     await catalog.wait_for_workers("w")
     request = registration_pb2.DeregisterRequest(worker="w", epoch=registered.epoch)
-    assert (await catalog.stub.Deregister(request)).removed
+    await catalog.stub.Deregister(request)
     await catalog.wait_for_workers()
-    assert not (await catalog.stub.Deregister(request)).removed
+    await catalog.stub.Deregister(request)
     await expect_error(keep_alive(catalog, registered), "NOT_FOUND")  # The lease itself is still valid.
     assert (await catalog.stub.Register(registration("w"))).epoch > registered.epoch
 
 
-async def test_map_is_sorted_and_its_hash_follows_its_content(catalog: RunningCatalog) -> None:
+async def test_map_is_sorted_and_ignores_writes_that_change_no_endpoint(catalog: RunningCatalog) -> None:
     for worker in "bac":
         await catalog.stub.Register(registration(worker))
     latest = await catalog.wait_for_workers("a", "b", "c")
     assert list(listed_epochs(latest)) == ["a", "b", "c"]
-    assert latest.hash == map_hash(list(latest.endpoints)) and latest.revision > 0
-    latest.endpoints[0].address = "10.9.9.9:9"
-    assert latest.hash != map_hash(list(latest.endpoints))
+    assert latest.revision > 0
+    first = latest.endpoints[0]
+    stream = catalog.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest())
+    await stream.read()
+    await catalog.etcd.transact(success=[Put(catalog.keys.endpoint("a"), first.SerializeToString())])
+    first.address = "10.9.9.9:9"
+    await catalog.etcd.transact(success=[Put(catalog.keys.endpoint("a"), first.SerializeToString())])
+    assert (await stream.read()).endpoints[0] == first
 
 
 async def test_all_streams_share_one_etcd_watch(catalog: RunningCatalog) -> None:

@@ -72,8 +72,7 @@ class EtcdState:
             match operation:
                 case Put(key, value, lease):
                     assert changes.get(key) is None, "etcd rejects two puts of one key"
-                    created = self.keys[key].create_revision if key in self.keys else self.revision + 1
-                    changes[key] = KeyValue(key, value, created, self.revision + 1, lease)
+                    changes[key] = KeyValue(key, value, self.revision + 1, lease)
                 case Delete(key):
                     if key in self.keys:
                         changes.setdefault(key, None)

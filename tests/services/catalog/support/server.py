@@ -20,15 +20,15 @@ from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import MAX_OPERATIONS, Put
-from segue_catalog.facts.schema import Keys, encode_proto
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, GetPrefix, Put
+from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.gc.ownership import MARKER_KEY
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.parallel import batched, gather
 from segue_catalog.server import create_clients, create_servicer, unix_ms
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.minio import MinioServer
-from tests.services.catalog.support.factories import Tenant, hashes, make_model, object_keys, registration
+from tests.services.catalog.support.factories import Tenant, make_model, object_keys, registration
 
 TIMEOUT_S = 60.0
 VOLUME = "volume-a"
@@ -153,8 +153,8 @@ class RunningCatalog:
         for listed in chunks.values():
             assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
             assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
-        pins = (await self.stub.ListPins(chunks_pb2.ListPinsRequest())).pins
-        assert set(hashes(pins)) <= set(chunks), "a pinned chunk was removed"
+        pins = (await self.etcd.read([GetPrefix(self.keys.records("pins"))])).by_key()
+        assert {last_part(key) for key in pins} <= set(chunks), "a pinned chunk was removed"
 
 
 def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) -> CatalogSettings:
@@ -208,7 +208,7 @@ async def job_result(stream: AsyncIterator[Any]) -> Any:
     result, *later = [message async for message in stream]
     for message in later:
         result.MergeFrom(message)
-    assert result.done and result.revision
+    assert result.done
     return result
 
 

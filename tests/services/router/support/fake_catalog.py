@@ -56,7 +56,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             while True:
                 revision = self.revision
                 endpoints = [self.endpoints[name] for name in sorted(self.endpoints)]
-                yield registration_pb2.EndpointMap(endpoints=endpoints, hash=repr(endpoints), revision=revision)
+                yield registration_pb2.EndpointMap(endpoints=endpoints, revision=revision)
                 async with self._changed:
                     await self._changed.wait_for(lambda last=revision: self.revision != last)
         finally:
@@ -68,7 +68,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self.resolves += 1
         if request.name not in self.names:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such name")
-        return registration_pb2.ResolveNameResponse(models=self.names[request.name], revision=self.revision)
+        return registration_pb2.ResolveNameResponse(models=self.names[request.name])
 
     async def Lookup(self, request: chunks_pb2.LookupRequest, context: object) -> chunks_pb2.LookupResponse:
         self.lookups.append(request)
@@ -95,7 +95,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         if self.append_error is not None:
             await context.abort(self.append_error, "scripted")
         self.decisions += request.records
-        return decisions_pb2.AppendDecisionsResponse(key="k", size=1, revision=self.revision)
+        return decisions_pb2.AppendDecisionsResponse()
 
     async def put(self, endpoint: registration_pb2.Endpoint) -> None:
         self.endpoints[endpoint.worker] = endpoint
