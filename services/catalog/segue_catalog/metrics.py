@@ -28,31 +28,17 @@ class CatalogMetrics:
             "Duration of requests to the object store, including the wait for a free thread.",
             ("operation", "answered"),
         )
-        self.watch_events = counter(
-            "segue_catalog_watch_events_total",
-            "Events of the etcd watch on worker endpoints: snapshot, changes, lost or resumed.",
-            ("event",),
-        )
         self.watch_lag = gauge(
             "segue_catalog_watch_lag_seconds",
             "Time since the etcd watch on worker endpoints was disconnected, or 0 while it is connected.",
         )
-        self.endpoint_watchers = gauge("segue_catalog_endpoint_watchers", "Open WatchEndpoints streams.")
         self.conflicts = counter(
             "segue_catalog_conflicts_total",
             "Chunks whose hash is recorded with different tokens than the caller's. Alert on any increase.",
             ("where",),
         )
-        self.unknown_replicas = counter(
-            "segue_catalog_replicas_of_unknown_chunks_total",
-            "Unpublished chunks for which replica updates were skipped.",
-        )
         self._collected = counter(
             "segue_catalog_collected_total", "Items removed by garbage collection, purge and repair.", ("reason",)
-        )
-        self._collected_bytes = counter("segue_catalog_collected_bytes_total", "Total size of deleted objects.")
-        self.unreadable_decisions = counter(
-            "segue_catalog_unreadable_decisions_total", "Reads of decision batches that were missing or corrupt."
         )
         # Prometheus sees the first conflict as an increase only if the series already exists.
         for operation in ("publish", "lookup"):
@@ -67,5 +53,3 @@ class CatalogMetrics:
     def count_collected(self, item: maintenance_pb2.Collected) -> None:
         reason = maintenance_pb2.CollectReason.Name(item.reason).removeprefix("COLLECT_REASON_").lower()
         self._collected.labels(reason).inc()
-        if item.key:
-            self._collected_bytes.inc(item.bytes)

@@ -63,7 +63,7 @@ def create_servicer(
     models = ModelRegistry(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
     response_ms = round(settings.response_days * MS_PER_DAY)
-    policy = GcPolicy(round(settings.gc_grace_s * 1_000), settings.gc_volume_days, settings.decision_days, response_ms)
+    policy = GcPolicy(settings.decision_days, response_ms)
     return CatalogServicer(
         etcd=etcd,
         keys=keys,
@@ -82,7 +82,7 @@ def create_servicer(
             etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
         ),
         responses=ResponseStore(store, response_ms, now_ms=now_ms),
-        decisions=DecisionLog(etcd, keys, store, metrics, now_ms=now_ms),
+        decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),
     )
 
 
@@ -102,9 +102,7 @@ def create_clients(settings: CatalogSettings, metrics: CatalogMetrics) -> tuple[
         login=login,
         observe=metrics.observe_etcd,
     )
-    store = AsyncS3Client(
-        settings.s3_config(), metrics.observe_store, threads=settings.s3_threads, timeout_s=settings.s3_timeout_s
-    )
+    store = AsyncS3Client(settings.s3_config(), metrics.observe_store, timeout_s=settings.s3_timeout_s)
     return etcd, store
 
 

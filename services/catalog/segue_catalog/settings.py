@@ -60,7 +60,6 @@ class CatalogSettings(ServiceSettings):
         "", description="KMS key for aws:kms, in place of the store's default key."
     )
     s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
-    s3_threads: Annotated[int, STORE] = Field(16, ge=1, le=256, description="Maximum concurrent S3 requests.")
     s3_timeout_s: Annotated[float, STORE] = Field(
         3.0, ge=0.05, le=60, description="Connect and read timeout of S3 requests, in seconds."
     )
@@ -68,23 +67,11 @@ class CatalogSettings(ServiceSettings):
     gc_interval_s: Annotated[float, GC] = Field(
         3_600.0, ge=0, le=604_800, description="Average seconds between automatic collections. 0 disables them."
     )
-    gc_grace_s: Annotated[float, GC] = Field(
-        3_600.0,
-        ge=60,
-        le=604_800,
-        description="Seconds before an unreferenced object is deleted. It must exceed the longest restore or upload.",
-    )
     gc_idle_days: Annotated[int, GC] = Field(
         30, ge=0, le=36_500, description="Days that an unused chunk is kept. 0 means no limit."
     )
     gc_max_age_days: Annotated[int, GC] = Field(
         0, ge=0, le=36_500, description="Days after which a chunk is removed even if it is in use. 0 means no limit."
-    )
-    gc_volume_days: Annotated[int, GC] = Field(
-        7,
-        ge=1,
-        le=36_500,
-        description="Days that the contents of an SSD volume stay recorded while no worker uses the volume.",
     )
     decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
     response_days: Annotated[float, GC] = Field(

@@ -70,7 +70,7 @@ def valid_requests() -> list[Message]:
         maintenance_pb2.CollectGarbageRequest(dry_run=True),
         maintenance_pb2.PurgeRequest(owner=tenant.owner),
         maintenance_pb2.RepairRequest(dry_run=True),
-        maintenance_pb2.RebuildRequest(fingerprint=tenant.fingerprint),
+        maintenance_pb2.RebuildRequest(),
         decisions_pb2.AppendDecisionsRequest(records=[decisions_pb2.DecisionRecord(request_id="r", decided_ms=1)]),
         decisions_pb2.ListDecisionsRequest(),
         decisions_pb2.GetDecisionRequest(request_id="r"),
@@ -105,9 +105,9 @@ async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
     assert not (await stream.read()).endpoints
     await catalog.stub.Register(registration("w-1"))
     assert len((await stream.read()).endpoints) == 1
+    assert proxied.metric("segue_catalog_watch_lag_seconds") == 0
     refuse_connections(etcd_proxy)
-    await until(lambda: proxied.metric("segue_catalog_watch_events_total", event="lost"))
-    assert proxied.metric("segue_catalog_watch_lag_seconds") > 0
+    await until(lambda: proxied.metric("segue_catalog_watch_lag_seconds") > 0)
     await catalog.stub.Register(registration("w-2"))
     await proxied.wait_for_workers("w-1")  # A new stream also receives the last known map.
     etcd_proxy.heal()

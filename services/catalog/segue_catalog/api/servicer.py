@@ -82,7 +82,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     async def WatchEndpoints(
         self, request: registration_pb2.WatchEndpointsRequest, context: Any
     ) -> AsyncIterator[registration_pb2.EndpointMap]:
-        with rpc_scope(self.metrics, "WatchEndpoints"), self.metrics.endpoint_watchers.track_inprogress():
+        with rpc_scope(self.metrics, "WatchEndpoints"):
             async with aclosing(self.endpoint_watcher.subscribe()) as maps:
                 async for endpoint_map in maps:
                     yield endpoint_map
@@ -123,9 +123,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
 
     async def SetReplica(self, request: chunks_pb2.SetReplicaRequest, context: Any) -> chunks_pb2.SetReplicaResponse:
         with rpc_scope(self.metrics, "SetReplica"):
-            response = await set_replicas(self.etcd, self.keys, request.updates)
-            self.metrics.unknown_replicas.inc(len(response.unknown))
-            return response
+            return await set_replicas(self.etcd, self.keys, request.updates)
 
     async def WatchRemovals(
         self, request: chunks_pb2.WatchRemovalsRequest, context: Any

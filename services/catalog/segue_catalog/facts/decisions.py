@@ -23,7 +23,6 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import GetRange, KeyValue, Put, prefix_end
 from segue_catalog.facts.schema import Keys, day_of, encode_json
 from segue_catalog.facts.validation import check_at_most
-from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.parallel import gather
 
 log = get_logger(__name__)
@@ -55,13 +54,10 @@ class BatchSummary(TypedDict):
 class DecisionLog:
     """Implements AppendDecisions, ListDecisions and GetDecision. `now_ms` returns the Unix time in milliseconds."""
 
-    def __init__(
-        self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client, metrics: CatalogMetrics, *, now_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client, *, now_ms: Callable[[], int]) -> None:
         self._etcd = etcd
         self._keys = keys
         self._store = store
-        self._metrics = metrics
         self._now_ms = now_ms
 
     async def append(self, records: Sequence[decisions_pb2.DecisionRecord]) -> decisions_pb2.AppendDecisionsResponse:
@@ -155,7 +151,6 @@ class DecisionLog:
         object_key = batch_object_key(self._keys, entry.key)
         body = await self._store.read(object_key)
         if body is None or blake3(body).hexdigest() != summary["blake3"]:
-            self._metrics.unreadable_decisions.inc()
             log.error("decision batch is missing or corrupt", key=object_key)
             return []
         # The batch may have been written by a release with other fields.

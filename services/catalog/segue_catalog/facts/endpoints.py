@@ -26,7 +26,6 @@ class EndpointWatcher:
     def __init__(self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics) -> None:
         self._etcd = etcd
         self._keys = keys
-        self._metrics = metrics
         self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}
         self._map: registration_pb2.EndpointMap | None = None
         self._volumes: frozenset[str] = frozenset()
@@ -45,7 +44,6 @@ class EndpointWatcher:
         try:
             async with aclosing(watch_prefix(self._etcd, self._keys.workers)) as events:
                 async for event in events:
-                    self._metrics.watch_events.labels(type(event).__name__.lower()).inc()
                     match event:
                         case Snapshot(kvs, revision):
                             self._endpoints.clear()

@@ -11,7 +11,7 @@
     pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
     removals/<volume>/<fingerprint>/<hash>     owner id of a copy to delete               until confirmed
     garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
-    directories/<volume>                       last day a worker had the volume           gc_volume_days
+    directories/<volume>                       last day a worker had the volume           7 days unclaimed
     retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
     buckets/<name>                             the bucket's ownership marker              permanent

@@ -21,6 +21,9 @@ from segue_catalog.facts.schema import Keys, day_of
 from segue_catalog.gc.lock import HeldLock
 from segue_catalog.metrics import CatalogMetrics
 
+GRACE_MS = 3_600_000
+"""How long an unreferenced object stays. It far exceeds the timeouts of restores and checkpoints."""
+
 Phase = AsyncIterator[None]
 """A phase does its work while it is iterated, and yields whenever a progress message should be sent."""
 
@@ -49,14 +52,10 @@ class GcPolicy:
     """Time limits of garbage collection.
 
     Attributes:
-        grace_ms: How long an object stays after it becomes unreferenced, so that running restores can finish.
-        volume_days: How long replica records stay after the last worker with their volume has gone.
         decision_days: How long routing decisions are kept.
         response_ms: How long stored responses are kept.
     """
 
-    grace_ms: int
-    volume_days: int
     decision_days: int
     response_ms: int
 
@@ -93,7 +92,7 @@ class Run:
 
     def grace_ended(self, since_ms: int) -> bool:
         """Return whether a grace period that began at Unix time `since_ms` has ended."""
-        return since_ms + self.policy.grace_ms <= self.now_ms
+        return since_ms + GRACE_MS <= self.now_ms
 
     def reached(self, step: Step) -> None:
         """Mark a crash point. This does nothing unless a test replaces it."""

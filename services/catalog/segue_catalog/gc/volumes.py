@@ -14,6 +14,9 @@ from segue_catalog.facts.schema import encode_json, last_part
 from segue_catalog.gc.run import Phase, Run, Step
 from segue_catalog.parallel import batched
 
+# A worker that returns later loses nothing, because it reports the contents of its volume when it starts.
+UNCLAIMED_DAYS = 7
+
 
 async def remove_unclaimed_volumes(run: Run, claimed: Collection[str]) -> Phase:
     """Renew the claims of the volumes in `claimed`, and remove the records of volumes whose claim has expired."""
@@ -22,7 +25,7 @@ async def remove_unclaimed_volumes(run: Run, claimed: Collection[str]) -> Phase:
     expired_replicas: dict[str, list[bytes]] = {
         volume_id: []
         for volume_id, claim in claims.items()
-        if volume_id not in claimed and run.today - int(claim.value) >= run.policy.volume_days
+        if volume_id not in claimed and run.today - int(claim.value) >= UNCLAIMED_DAYS
     }
     renewed_today = {volume_id for volume_id, claim in claims.items() if int(claim.value) >= run.today}
     to_renew = set(claimed) - renewed_today

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -80,11 +81,11 @@ async def test_pages_run_from_newest_to_oldest_across_batches(
 
 
 async def test_listing_does_not_read_batches_beyond_its_page(catalog: RunningCatalog) -> None:
-    (older,) = await append(catalog, decision("older", 1_000))
-    await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
-    await catalog.store.put(older, b"reading this would be counted")
-    assert len((await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest(page_size=2))).records) == 2
-    assert catalog.metric("segue_catalog_unreadable_decisions_total") == 0
+    await append(catalog, decision("older", 1_000))
+    (newer,) = await append(catalog, decision("r0", 2_000), decision("r1", 2_001))
+    with patch.object(catalog.store, "read", wraps=catalog.store.read) as read:
+        assert len((await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest(page_size=2))).records) == 2
+    read.assert_called_once_with(newer)
 
 
 async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
@@ -115,8 +116,9 @@ async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: Runn
     await append(catalog, decision("intact", 1_000))
     (key,) = await append(catalog, decision("corrupt", 2_000))
     await catalog.store.put(key, b'{"request_id":"forged"}\n')
-    assert await listed_ids(catalog) == ["intact"]
-    assert catalog.metric("segue_catalog_unreadable_decisions_total") == 1
+    with patch("segue_catalog.facts.decisions.log") as log:
+        assert await listed_ids(catalog) == ["intact"]
+    log.error.assert_called_once_with("decision batch is missing or corrupt", key=key)
     assert not await append(catalog, decision("corrupt", 2_000))
     assert await listed_ids(catalog) == ["corrupt", "intact"]
 

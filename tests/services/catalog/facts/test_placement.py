@@ -22,7 +22,6 @@ async def test_replicas_of_unpublished_chunks_are_skipped_and_reported(catalog: 
     response = await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=updates))
     assert response.unknown == hashes(unknown)
     assert len((await catalog.etcd.read([GetPrefix(catalog.keys.records("replicas"))])).by_key()) == 60
-    assert catalog.metric("segue_catalog_replicas_of_unknown_chunks_total") == 60
 
 
 async def test_watch_streams_a_volumes_removal_until_it_is_confirmed(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from unittest.mock import patch
 
 import pytest
 from aetcd import rpc
 
 from segue.contracts.v1 import registration_pb2
 from segue_catalog.etcd.transaction import Put
+from segue_catalog.etcd.watch import watch_prefix
 from segue_catalog.server import unix_ms
 from segue_cli.embedded.polling import poll
 from tests.services.catalog.support.factories import make_model, registration
@@ -128,15 +130,16 @@ async def test_map_is_sorted_and_ignores_writes_that_change_no_endpoint(catalog:
 
 
 async def test_all_streams_share_one_etcd_watch(catalog: RunningCatalog) -> None:
-    streams = [catalog.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()) for _ in range(20)]
-    for stream in streams:
-        assert not (await stream.read()).endpoints
-    for index in range(5):
-        await catalog.stub.Register(registration(f"w-{index}"))
-    for stream in streams:
-        await read_until(stream, lambda latest: len(latest.endpoints) == 5)
-    assert catalog.metric("segue_catalog_endpoint_watchers") == 20
-    assert catalog.metric("segue_catalog_watch_events_total", event="snapshot") == 1
+    with patch("segue_catalog.facts.endpoints.watch_prefix", wraps=watch_prefix) as watch:
+        async with catalog.second_instance() as other:
+            streams = [other.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()) for _ in range(20)]
+            for stream in streams:
+                assert not (await stream.read()).endpoints
+            for index in range(5):
+                await catalog.stub.Register(registration(f"w-{index}"))
+            for stream in streams:
+                await read_until(stream, lambda latest: len(latest.endpoints) == 5)
+    assert [call.args[0] for call in watch.call_args_list].count(other.etcd) == 1
 
 
 async def test_worker_can_use_any_catalog_instance(catalog: RunningCatalog) -> None:
@@ -146,7 +149,7 @@ async def test_worker_can_use_any_catalog_instance(catalog: RunningCatalog) -> N
         second = await other.stub.Register(registration("w"))
         assert second.epoch > first.epoch
         maps = [await instance.wait_for_workers("w", epoch=second.epoch) for instance in (catalog, other)]
-        assert maps[0].hash == maps[1].hash
+        assert maps[0].endpoints == maps[1].endpoints
 
 
 @pytest.mark.parametrize(

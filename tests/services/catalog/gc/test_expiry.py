@@ -103,7 +103,7 @@ async def test_volumes_receive_removals_and_are_dropped_when_unclaimed() -> None
     assert not await unclaimed_after(4 * DAY_MS)
     assert removals("a") == set(hashes(FORK[1:])) and not removals("b")
     cluster.claimed = {"b"}
-    assert not await unclaimed_after(5 * DAY_MS - 1)
+    assert not await unclaimed_after(7 * DAY_MS - 1)
     assert await unclaimed_after(1) == {("a", FORK[0].hash)}
     assert [last_part(kv.key) for kv in cluster.etcd.under(cluster.keys.records("replicas"))] == ["b"]
     assert not removals("a")

@@ -29,7 +29,7 @@ SEQUENCES = {
     # The third chunk of "main" supersedes this sequence's tail.
     "short": make_tokens([7, 1]) + [1] * 48,
 }
-_SETTINGS = CatalogSettings(gc_idle_days=3, gc_grace_s=3_600, gc_volume_days=5, decision_days=2)
+_SETTINGS = CatalogSettings(gc_idle_days=3, decision_days=2)
 _METRICS = CatalogMetrics(CollectorRegistry())
 
 
