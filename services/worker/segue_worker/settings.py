@@ -29,7 +29,6 @@ class WorkerSettings(ServiceSettings):
     advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
     zone: str = Field("", description="Failure domain, such as a cloud zone")
     catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
-    heartbeat_s: float = Field(1.0, ge=0.01, le=60, description="Seconds between heartbeats to each router")
 
     engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(
         "native",
@@ -112,9 +111,6 @@ class WorkerSettings(ServiceSettings):
     chunk_dir_free: Annotated[ByteSize, LOCAL_TIERS] = Field(
         ByteSize(1 << 30), ge=0, description="Bytes to leave free on the file system of chunk_dir"
     )
-    max_peer_streams: Annotated[int, LOCAL_TIERS] = Field(
-        8, ge=1, le=1_024, description="Maximum chunk objects being sent to other workers at once"
-    )
 
     s3_endpoint: Annotated[HttpEndpoint, OBJECT_STORE] = Field(
         "http://127.0.0.1:9000", description="S3 endpoint, as http://HOST:PORT or https://HOST:PORT"
@@ -177,11 +173,6 @@ class WorkerSettings(ServiceSettings):
     )
     echo_decode_ms: Annotated[float, TEST_ONLY] = Field(
         5.0, ge=0, le=60_000, description="Echo engine: milliseconds per decode step"
-    )
-    echo_context: Annotated[int, TEST_ONLY] = Field(32_768, ge=1, description="Echo engine: context length in tokens")
-    echo_vocab: Annotated[int, TEST_ONLY] = Field(262_144, ge=1, description="Echo engine: vocabulary size")
-    echo_pages: Annotated[int, TEST_ONLY] = Field(
-        8_192, ge=16, description="Echo engine: KV cache pages per layer group"
     )
     crash_on: Annotated[tuple[int, ...], TEST_ONLY] = Field(
         (), description="Fault injection: a prompt that contains this token sequence kills the process"

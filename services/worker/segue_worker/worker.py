@@ -49,7 +49,7 @@ class Worker:
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(0, {model.fingerprint: model.max_context}, knobs, Fence())
         self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)
-        self.heartbeats = HeartbeatSender(self.observer, settings.heartbeat_s)
+        self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(engine, storage.restorer)
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, settings.crash_on

@@ -43,7 +43,7 @@ class ServedPeer:
 
     async def _serve(self) -> None:
         tiers = [tier for tier in (self.memory, self.directory) if tier is not None]
-        self.chunks = PeerServer(tiers, self._streams, PeerServerCounts())
+        self.chunks = PeerServer(tiers, PeerServerCounts(), self._streams)
         self.servicer = FetchOnly(self.chunks)
         self.server = GrpcServer("127.0.0.1:0", Transport())
         self.server.add(self.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker")

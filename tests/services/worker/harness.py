@@ -111,8 +111,8 @@ class FakeRegistration:
 class PausableEngine(EchoEngine):
     """An echo engine that a test can hold inside a step. It never sleeps: its costs affect only its estimates."""
 
-    def __init__(self, settings: WorkerSettings) -> None:
-        super().__init__(settings)
+    def __init__(self, settings: WorkerSettings, num_pages: int) -> None:
+        super().__init__(settings, num_pages)
         self.steps = 0
         self._step_limit = float("inf")
 
@@ -194,15 +194,21 @@ class RunningWorker(Worker):
 
 @asynccontextmanager
 async def running(
-    make_storage: Callable[[Engine], KVStorage] = NullStorage, *, paused: bool = False, **overrides: Any
+    make_storage: Callable[[Engine], KVStorage] = NullStorage,
+    *,
+    paused: bool = False,
+    num_pages: int = 256,
+    heartbeat_s: float = 0.2,
+    **overrides: Any,
 ) -> AsyncIterator[RunningWorker]:
     """Run an echo worker on a free loopback port. `overrides` are worker settings."""
-    defaults = {"engine": "echo", "lanes": 2, "max_num_batched_tokens": 256, "echo_pages": 256, "heartbeat_s": 0.2}
+    defaults = {"engine": "echo", "lanes": 2, "max_num_batched_tokens": 256}
     settings = WorkerSettings(**defaults | overrides)
-    engine = PausableEngine(settings)
+    engine = PausableEngine(settings, num_pages)
     if paused:
         engine.pause()
     async with RunningWorker(settings, engine, make_storage(engine), FakeRegistration()) as worker:
+        worker.heartbeats.interval_s = heartbeat_s
         server = GrpcServer("127.0.0.1:0", Transport())
         add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
         server.add(worker.servicer, add_to_server, SERVICE)

@@ -48,7 +48,7 @@ class ChunkMissingError(ServiceError):
 
 
 class TooManyPeerStreamsError(ServiceError):
-    """The worker is already sending `max_peer_streams` chunk objects to peers."""
+    """The worker is already sending its maximum number of chunk objects to peers."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 

@@ -21,6 +21,8 @@ from segue_worker.endpoint.observer import Observer, ResidencyCursor
 
 log = get_logger(__name__)
 
+_INTERVAL_S = 1.0
+"""A router's `heartbeat_expiry_s` must be several times this long."""
 _DEBOUNCE_S = 0.03
 _MAX_REMEMBERED_ROUTERS = 64
 """Disconnected routers are remembered up to this total, so that their numbering continues if they reconnect."""
@@ -39,9 +41,9 @@ class _RouterStream:
 class HeartbeatSender:
     """Sends a heartbeat to each router about every `interval_s` seconds, and sooner after important changes."""
 
-    def __init__(self, observer: Observer, interval_s: float) -> None:
+    def __init__(self, observer: Observer) -> None:
         self._observer = observer
-        self._interval_s = interval_s
+        self.interval_s = _INTERVAL_S
         self._codec = TunnelCodec()
         self._by_router: dict[str, _RouterStream] = {}
         self._by_tunnel: dict[int, _RouterStream] = {}
@@ -98,7 +100,7 @@ class HeartbeatSender:
         """Send heartbeats until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._interval_s * random.uniform(0.9, 1.1)):  # noqa: S311 - jitter
+                async with asyncio.timeout(self.interval_s * random.uniform(0.9, 1.1)):  # noqa: S311 - jitter
                     await self._changed.wait()
                 await asyncio.sleep(_DEBOUNCE_S)
             self.send_now()

@@ -31,8 +31,7 @@ class RestoreSettings:
         cooldown_s: How long a source is skipped after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
-        slack_ms: How far a restore may fall behind both its prediction and prefill before it is abandoned.
-        slack_fraction: The same limit as a fraction of the prefill time. The larger of the two applies.
+        slack_ms: How far a restore may always fall behind both its prediction and prefill without being abandoned.
     """
 
     read_threads: int = 4
@@ -42,7 +41,6 @@ class RestoreSettings:
     max_hedges: int = 2
     min_hedge_delay_ms: float = 100.0
     slack_ms: float = 300.0
-    slack_fraction: float = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +55,6 @@ class CheckpointSettings:
         upload_concurrency: Chunks uploaded concurrently.
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
-        batch_size: Maximum chunks per catalog call. Requests are built on the event loop, so they must stay small.
     """
 
     staging_bytes: int = 256 << 20
@@ -66,7 +63,6 @@ class CheckpointSettings:
     upload_concurrency: int = 4
     upload_bytes_per_s: int = 0
     put_timeout_s: float = 10.0
-    batch_size: int = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +74,6 @@ class StorageSettings:
         ssd: The SSD tier, or None to run without one.
         ram_bytes: Capacity of the RAM tier, or 0 to run without one.
         fill_queue_bytes: Maximum bytes of restored objects waiting to be cached in RAM and on SSD.
-        max_peer_streams: Maximum objects being sent to other workers at once.
         startup_wait_s: How long to wait for the object store at startup.
         catalog_timeout_s: Time limit for one catalog call.
     """
@@ -87,7 +82,6 @@ class StorageSettings:
     ssd: SsdSettings | None
     ram_bytes: int = 0
     fill_queue_bytes: int = 128 << 20
-    max_peer_streams: int = 8
     startup_wait_s: float = 30.0
     catalog_timeout_s: float = 3.0
     restore: RestoreSettings = field(default_factory=RestoreSettings)

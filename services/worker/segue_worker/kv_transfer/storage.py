@@ -69,7 +69,7 @@ class Storage:
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
         self.restorer = ChunkRestorer(engine, layout, tiers, self._costs, self.usage, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(engine, layout, tiers, catalog, settings.checkpoint, counts.checkpoint)
-        self.peer_server = PeerServer(tiers.local.tiers, settings.max_peer_streams, counts.peer_server)
+        self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
         self._tasks = [
             spawn(tiers.peers.run(catalog), name="peer discovery"),
             spawn(replicas.run(), name="replica reporter"),
@@ -166,7 +166,6 @@ def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSetting
         ssd=ssd,
         ram_bytes=int(settings.ram_bytes),
         fill_queue_bytes=fetch_bytes,
-        max_peer_streams=settings.max_peer_streams,
         startup_wait_s=settings.startup_wait_s,
         restore=RestoreSettings(
             read_threads=settings.fetch_concurrency,

@@ -56,7 +56,7 @@ async def test_heartbeats_start_with_a_snapshot_after_the_election() -> None:
 
 
 async def test_changes_add_up_to_a_snapshot_through_prefill_and_eviction() -> None:
-    async with running(paused=True, heartbeat_s=0.02, echo_pages=100) as worker, connect(worker, "router-a") as router:
+    async with running(paused=True, heartbeat_s=0.02, num_pages=100) as worker, connect(worker, "router-a") as router:
         digest = stored_chain(worker.model, PROMPT)[0].chunk.hash
         router.elect()
         exchange = await router.offer(PROMPT, 20)

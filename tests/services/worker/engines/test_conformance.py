@@ -49,7 +49,6 @@ SETTINGS = WorkerSettings(
     max_num_batched_tokens=256,
     threads=1,
     kv_cache_bytes="4MiB",
-    echo_pages=192,
     echo_prefill_ms=0.001,
     echo_decode_ms=0.1,
 )
@@ -75,7 +74,7 @@ async def engine_factory(request, tmp_path_factory):
     """A function that builds an engine with an empty cache. It may close the previous engine."""
     folder = tmp_path_factory.mktemp("models") / "tiny"
     if request.param == "echo":
-        yield partial(EchoEngine, SETTINGS)
+        yield partial(EchoEngine, SETTINGS, num_pages=192)
     elif request.param == "native":
         write_tiny(folder)
         model = load(folder, DEVICE, "float32")

@@ -33,6 +33,9 @@ from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 from segue_worker.settings import WorkerSettings
 
+_MAX_CONTEXT = 32_768
+_VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
+
 
 @dataclass(slots=True)
 class _Lane:
@@ -53,15 +56,16 @@ class _Lane:
 class EchoEngine(PagedEngine):
     """Repeats each prompt, taking the time given by the `echo_*` settings. Its step loop is an asyncio task.
 
-    Pages are reserved, shared and evicted as for a real model, but hold no data: captures return zeros.
+    Pages are reserved, shared and evicted as for a real model, but hold no data: captures return zeros. Each layer
+    group has `num_pages` of them.
     """
 
-    def __init__(self, settings: WorkerSettings) -> None:
+    def __init__(self, settings: WorkerSettings, num_pages: int = 8_192) -> None:
         name = settings.served_model_name or "echo"
-        max_context = min(settings.max_context or settings.echo_context, settings.echo_context)
-        model = echo_model(name, max_context, settings.echo_vocab)
+        max_context = min(settings.max_context or _MAX_CONTEXT, _MAX_CONTEXT)
+        model = echo_model(name, max_context, _VOCAB_SIZE)
         info = EngineInfo(model, name, LAYOUT, settings.page_size, settings.lanes, settings.max_num_batched_tokens)
-        super().__init__(info, {group.name: settings.echo_pages for group in LAYOUT.groups})
+        super().__init__(info, {group.name: num_pages for group in LAYOUT.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms
         self._load_meter = CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1e9))

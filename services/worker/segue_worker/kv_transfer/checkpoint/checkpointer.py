@@ -52,6 +52,8 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
+# Chunks per catalog call. Requests are built on the event loop, so they must stay small.
+_BATCH_SIZE = 16
 _EXPIRY_INTERVAL_S = 0.5
 _MAX_CACHE_ONLY_RANGES = 256
 _PUT_TIMEOUT_BYTES = 16 << 20
@@ -181,7 +183,7 @@ class ChunkCheckpointer:
     async def _lookup_loop(self) -> None:
         retry = RetryDelay()
         while True:
-            chain = self._queue.start_lookup(self._settings.batch_size)
+            chain = self._queue.start_lookup(_BATCH_SIZE)
             if not chain:
                 await self._wait_for_change()
                 continue
@@ -379,7 +381,7 @@ class ChunkCheckpointer:
     async def _publish_loop(self) -> None:
         retry = RetryDelay()
         while True:
-            batch = self._queue.start_publish(self._settings.batch_size)
+            batch = self._queue.start_publish(_BATCH_SIZE)
             if not batch:
                 await self._wait_for_change()
                 continue

@@ -22,6 +22,9 @@ from segue.controller.protocol import PrefillCost, prefill_ms_per_token
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings
 
+_SLACK_FRACTION = 0.1
+"""The slack is at least this fraction of the prefill time, because a longer restore varies more."""
+
 
 def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
     """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
@@ -65,7 +68,7 @@ class RestoreBudget:
         self._prefill = tuple(prefill)
         self._start = plan.start
         self._full_prefill_ms = predict_prefill_ms(prefill, plan.start, plan.boundary)
-        self._slack_ms = max(settings.slack_ms, settings.slack_fraction * self._full_prefill_ms)
+        self._slack_ms = max(settings.slack_ms, _SLACK_FRACTION * self._full_prefill_ms)
 
     def allows(self) -> bool:
         """Return whether the restore is worth starting, given the time that earlier plans have taken."""

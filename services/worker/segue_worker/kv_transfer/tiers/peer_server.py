@@ -21,6 +21,8 @@ from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import StreamLimitError
 from segue_worker.kv_transfer.metrics import PeerServerCounts
 
+_MAX_STREAMS = 8
+"""Limits the bandwidth that peers take from this worker. A peer that is refused reads from its next source."""
 _THREADS = 2
 _LEASE_TIMEOUT_S = 5.0
 
@@ -28,7 +30,9 @@ _LEASE_TIMEOUT_S = 5.0
 class PeerServer:
     """A `ChunkServer` that searches `tiers` in order and sends at most `max_streams` objects at once."""
 
-    def __init__(self, tiers: Sequence[RamTier | SsdTier], max_streams: int, counts: PeerServerCounts) -> None:
+    def __init__(
+        self, tiers: Sequence[RamTier | SsdTier], counts: PeerServerCounts, max_streams: int = _MAX_STREAMS
+    ) -> None:
         self.counts = counts
         self._tiers = tiers
         self._max_streams = max_streams

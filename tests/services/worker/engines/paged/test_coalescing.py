@@ -31,7 +31,7 @@ PREFILL_MS = 100.0
 
 
 def paused_worker(restorer: ScriptedRestorer | None = None, **overrides):
-    settings = {"echo_prefill_ms": PREFILL_MS, "max_num_batched_tokens": 64, "lanes": 4, "echo_pages": 2_048}
+    settings = {"echo_prefill_ms": PREFILL_MS, "max_num_batched_tokens": 64, "lanes": 4, "num_pages": 2_048}
     return running(restorer.make_storage if restorer else NullStorage, paused=True, **settings | overrides)
 
 
@@ -55,7 +55,7 @@ async def computed_tokens(worker: RunningWorker, *exchanges: Exchange) -> list[i
 
 
 async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_every_step() -> None:
-    async with paused_worker(echo_pages=20_000, max_requests=200) as worker, connect(worker) as router:
+    async with paused_worker(num_pages=20_000, max_requests=200) as worker, connect(worker) as router:
         worker.engine.pool.pending_prefix = lookups = Mock(wraps=worker.engine.pool.pending_prefix)
         exchanges = [await router.offer(branch(number)) for number in range(101)]
         assert waiting(worker) == 100
@@ -74,7 +74,7 @@ async def test_an_offer_may_count_on_a_prefix_that_is_still_being_computed() -> 
 
 
 async def test_a_declined_request_has_no_followers() -> None:
-    async with paused_worker(echo_pages=128) as worker, connect(worker) as router:
+    async with paused_worker(num_pages=128) as worker, connect(worker) as router:
         assert (await router.offer(PROMPT, 2_000)).reply.reason is DeclineReason.INSUFFICIENT_PAGES
         exchange = await router.offer(branch())
         assert not waiting(worker)

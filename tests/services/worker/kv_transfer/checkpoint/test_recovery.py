@@ -31,7 +31,7 @@ class PrefillEngine(EchoEngine):
     """An echo engine for 4,096 tokens whose KV cache consists of `fill_value`."""
 
     def __init__(self, fill_value: int) -> None:
-        super().__init__(WorkerSettings(echo_pages=PAGES, max_num_batched_tokens=2_048, echo_prefill_ms=0))
+        super().__init__(WorkerSettings(max_num_batched_tokens=2_048, echo_prefill_ms=0), PAGES)
         self.fill_value = fill_value
         self.events = []
         self.start(self.events.extend)

@@ -14,7 +14,7 @@ from segue_worker.kv_transfer.settings import RestoreSettings
 
 FULL = Layout.from_layers([LayerSpec(0, None, 1, 16, "float32")])
 MIXED = Layout.from_layers([LayerSpec(0, 512, 1, 16, "float32"), LayerSpec(1, None, 1, 16, "float32")])
-SETTINGS = RestoreSettings(slack_ms=300.0, slack_fraction=0.1)
+SETTINGS = RestoreSettings(slack_ms=300.0)
 PREFILL_COSTS = st.lists(st.floats(0.01, 10.0), min_size=1, max_size=4).map(
     lambda rates: [PrefillCost(512 * 2**index, rate) for index, rate in enumerate(rates)]
 )

@@ -14,7 +14,7 @@ import pytest
 from segue.controller.protocol import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from segue_worker.kv_transfer.restore import hedged_read
+from segue_worker.kv_transfer.restore import budget, hedged_read
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS
@@ -176,8 +176,9 @@ async def test_time_spent_on_earlier_plans_counts_against_the_slack(start_worker
     await worker.restore(stored)
 
 
-async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_worker, stored):
-    no_slack = replace(RESTORE, slack_ms=0, slack_fraction=0)
+async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_worker, stored, monkeypatch):
+    monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
+    no_slack = replace(RESTORE, slack_ms=0)
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=no_slack)
     fix_latency(worker.store.meter, 600_000.0)
     await worker.restore(stored)

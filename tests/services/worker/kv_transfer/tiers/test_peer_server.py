@@ -34,7 +34,7 @@ def ssd(tmp_path):
 
 @pytest.fixture
 async def server(ssd):
-    async with aclosing(PeerServer([ssd], 1, PeerServerCounts())) as server:
+    async with aclosing(PeerServer([ssd], PeerServerCounts(), max_streams=1)) as server:
         yield server
 
 

@@ -1,0 +1,37 @@
+"""The worker's metrics follow its requests and its KV cache pages."""
+
+from segue.service.metrics import Metrics
+from segue_worker.metrics import export_metrics
+from tests.services.worker.harness import generate_request, running, until
+
+PAGES = 64
+
+
+async def test_requests_and_pages_are_reported_during_and_after_a_prefill() -> None:
+    async with running(paused=True, lanes=1, num_pages=PAGES) as worker:
+        metrics = Metrics("worker")
+        export_metrics(metrics, worker)
+
+        def read(name: str, **labels: str) -> float:
+            samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+            matching = [sample for sample in samples if labels.items() <= sample.labels.items()]
+            return sum(sample.value for sample in matching if sample.name == f"segue_worker_{name}")
+
+        streams = [worker.stub.Generate(generate_request([token] * 100)) for token in (1, 2)]
+        await until(lambda: read("num_requests_running") == read("num_requests_waiting") == 1)
+        groups = worker.engine.stats().pages
+        assert all(read("pages", group=group) == PAGES for group in groups)
+        assert (
+            read("kv_cache_usage_perc")
+            == max(read("pages", group=group, state="reserved") for group in groups) / PAGES
+            > 0
+        )
+
+        worker.engine.resume()
+        for stream in streams:
+            async for _ in stream:
+                pass
+        await worker.wait_idle()
+        assert read("num_requests_running") == read("kv_cache_usage_perc") == read("pages", state="in_use") == 0
+        assert read("pages", state="evictable") > 0
+        assert (read("results_total", status="completed"), read("prefilled_tokens_total")) == (2, 200)
