@@ -27,7 +27,7 @@ from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
-from segue.tunnel import Registry, TunnelConfig
+from segue.tunnel import Registry
 from segue.tunnel.grpc_carrier import with_attach
 from segue_router.api import views
 from segue_router.api.attach import AttachServer
@@ -64,7 +64,7 @@ log = get_logger(__name__)
 class Router:
     """All components of a router, constructed in dependency order."""
 
-    def __init__(self, settings: RouterSettings, service: Service, tunnel_config: TunnelConfig | None = None) -> None:
+    def __init__(self, settings: RouterSettings, service: Service) -> None:
         self._settings = settings
         self._service = service
         router_id = secrets.token_hex(8)
@@ -94,7 +94,6 @@ class Router:
             router_id=router_id,
             crashed=partial(service.stop, "the tunnel pool crashed"),
             readiness=self.readiness.update,
-            config=tunnel_config,
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
         self.assignments = Assignments(
@@ -115,7 +114,7 @@ class Router:
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
         self.requests = ActiveRequests(feed, self.spans, self.metrics)
-        self.attach = AttachServer(self.ingress_routes, self.requests, spawn, tunnel_config)
+        self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,
             feed,

@@ -24,7 +24,6 @@ from segue.tunnel import (
     RouteClosedError,
     Side,
     Tunnel,
-    TunnelConfig,
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
 from segue_router.api.requests import ActiveRequests
@@ -54,21 +53,18 @@ class _RouteSink:
 class AttachServer:
     """Accept tunnels from ingresses and submit their requests."""
 
-    def __init__(
-        self, registry: Registry, requests: ActiveRequests, spawn: Spawn, config: TunnelConfig | None = None
-    ) -> None:
+    def __init__(self, registry: Registry, requests: ActiveRequests, spawn: Spawn) -> None:
         self.codec = AttachCodec()
         self._registry = registry
         self._requests = requests
         self._spawn = spawn
-        self._config = config
         self._tunnels: dict[int, Tunnel] = {}
         self._draining = False
 
     async def serve(self, carrier: Carrier, context: Any) -> None:
         """Run one Attach call until its tunnel closes."""
         handlers = Handlers(merge=merge_deliveries, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
-        tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers, self._config)
+        tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers)
         self._tunnels[tunnel.tunnel_id] = tunnel
         log.info("ingress connected", peer=tunnel.peer)
         if self._draining:

@@ -23,7 +23,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
-from segue.tunnel import Carrier, Registry, Route, Tunnel, TunnelConfig
+from segue.tunnel import Carrier, Registry, Route, Tunnel
 from segue.tunnel.grpc_carrier import dial
 from segue_router.workers.monitor import WorkerMonitor
 
@@ -52,7 +52,6 @@ class WorkerPool:
         router_id: str,
         crashed: Callable[[BaseException], None],
         readiness: Callable[[Readiness], None],
-        config: TunnelConfig | None = None,
     ) -> None:
         self._transport = transport
         self._monitor = monitor
@@ -66,7 +65,7 @@ class WorkerPool:
             on_readiness=readiness,
             crashed=crashed,
         )
-        self.pool = TunnelPool(registry, self._connect, hooks, policy, config=config)
+        self.pool = TunnelPool(registry, self._connect, hooks, policy)
         self._addresses: dict[str, list[str]] = {}
 
     def observe(self, endpoints: Sequence[catalog_facts.Endpoint], revision: int) -> None:

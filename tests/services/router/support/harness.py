@@ -305,7 +305,7 @@ async def running(
         stack.enter_context(patch.object(model_resolver, "_REFRESH_INTERVAL_S", 0.2))
         router_knobs = replace(settings.router_knobs(), **(knobs or {}))
         with patch.object(RouterSettings, "router_knobs", return_value=router_knobs):
-            router = Router(settings, service, TUNNEL_CONFIG)
+            router = Router(settings, service)
         decisions = _collect_decisions(router)
         await router.start()
         try:
