@@ -21,8 +21,9 @@ from segue.simulation.metrics import collect_metrics
 from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.comparison import Grid, warmup_requests
 from segue.simulation.traces.costs import ReportError, TierSet
+from segue.simulation.traces.generator import CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
+from segue.simulation.traces.trace_file import TraceRequest
 from segue.simulation.world import World
 from segue_cli.sim.files import load
 
@@ -77,7 +78,7 @@ def main() -> None:
     parser.add_argument("--load", type=float, default=0.6)
     parser.add_argument("--seeds", type=int, default=3)
     args = parser.parse_args()
-    requests = read_trace(BUNDLED_TRACES / "dynamo_mooncake_trace_1000.jsonl", args.requests)
+    requests = generate_trace(CHAT, args.requests)
     requests = scale_to_load(requests, args.load, TierSet.LOCAL, workers=8)
     traces, bursts = {}, {}
     for name, ablation in CALIBRATION.items():

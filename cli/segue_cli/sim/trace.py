@@ -1,4 +1,4 @@
-"""`segue sim trace`: compare routing policies on a recorded trace and simulated workers."""
+"""`segue sim trace`: compare routing policies on a recorded or generated trace and simulated workers."""
 
 from __future__ import annotations
 
@@ -12,16 +12,22 @@ from rich.table import Table
 
 from segue.simulation.traces.comparison import Grid, GridResult, compare
 from segue.simulation.traces.costs import ReportError, TierSet
+from segue.simulation.traces.generator import DEFAULT_REQUESTS, SHAPES, generate_trace
 from segue.simulation.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
 from segue.simulation.traces.replay import PolicyName, Summary
-from segue.simulation.traces.trace_file import BUNDLED_TRACES, TraceError, read_trace
+from segue.simulation.traces.trace_file import TraceError, TraceRequest, read_trace
 from segue_cli.output import bar, print_json
 from segue_cli.sim import outputs
 
 
 def trace(
-    file: Annotated[
-        str, typer.Argument(metavar="FILE", help="JSON lines: timestamp, input_length, output_length, hash_ids.")
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE|chat|agent",
+            help="A recorded trace (JSON lines: timestamp, input_length, output_length, hash_ids), "
+            "or the shape of a trace to generate.",
+        ),
     ],
     workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Number of simulated workers.")] = 8,
     policy: Annotated[
@@ -46,7 +52,13 @@ def trace(
     ] = None,
     seeds: Annotated[int, typer.Option(min=1, max=99, metavar="N", help="Report the median of N runs.")] = 3,
     limit: Annotated[
-        int | None, typer.Option(min=1, metavar="N", help="Replay only the first N requests.", show_default="all")
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Replay only the first N requests.",
+            show_default=f"all of a file, {DEFAULT_REQUESTS} of a shape",
+        ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")] = False,
     plot: Annotated[
@@ -58,7 +70,7 @@ def trace(
         ),
     ] = None,
 ) -> None:
-    """Replay a recorded trace under each routing policy and report TTFT, cache hits and load balance."""
+    """Replay a trace under each routing policy and report TTFT, cache hits and load balance."""
     grid = Grid(
         workers=workers,
         policies=tuple(dict.fromkeys(policy or Grid.policies)),
@@ -67,9 +79,9 @@ def trace(
         errors=tuple(dict.fromkeys(error or Grid.errors)),
         seeds=seeds,
     )
-    path = _resolve(file)
+    trace_name = Path(source).name
     try:
-        requests = read_trace(path, limit)
+        requests = _load_requests(source, limit)
     except (TraceError, OSError) as failure:
         Console(stderr=True).print(str(failure), style="red", markup=False, highlight=False)
         raise typer.Exit(2) from failure
@@ -78,19 +90,23 @@ def trace(
         results = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
     hit_rates = {name: untimed_hit_rate(requests, name, workers) for name in UNTIMED_POLICIES}
     if as_json:
-        print_json(_to_json(path.name, results, hit_rates))
+        print_json(_to_json(trace_name, results, hit_rates))
     else:
         _print_tables(results, hit_rates)
     if plot is not None:
         from segue_cli.sim.trace_plot import plot_trace  # Importing matplotlib is slow.
 
-        plot_trace(path.name, requests, grid).savefig(plot, dpi=110)
+        plot_trace(trace_name, requests, grid).savefig(plot, dpi=110)
 
 
-def _resolve(file: str) -> Path:
-    """Return the path of a trace. A bare file name may refer to a bundled trace."""
-    path, bundled = Path(file), BUNDLED_TRACES / file
-    return bundled if file == path.name and not path.exists() and bundled.exists() else path
+def _load_requests(source: str, limit: int | None) -> list[TraceRequest]:
+    """Generate the shape that `source` names, or else read it as a file."""
+    if source in SHAPES:
+        return generate_trace(SHAPES[source], limit or DEFAULT_REQUESTS)
+    try:
+        return read_trace(Path(source), limit)
+    except FileNotFoundError as error:
+        raise TraceError(f"{source} does not exist: name a trace file, or a shape ({', '.join(SHAPES)})") from error
 
 
 def _to_json(name: str, results: Sequence[GridResult], hit_rates: Mapping[str, HitRate]) -> dict[str, object]:

@@ -10,13 +10,12 @@ from typer.testing import CliRunner
 
 from segue.simulation.traces.comparison import Grid
 from segue.simulation.traces.costs import ReportError
+from segue.simulation.traces.generator import CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName
-from segue.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
 from segue_cli.sim.app import app
 from segue_cli.sim.trace_plot import plot_trace
 
-TRACE = "dynamo_mooncake_trace_1000.jsonl"
-COMMAND = f"trace {TRACE} --limit 20 --tiers +object --load 0.6 --seeds 2"
+COMMAND = "trace chat --limit 20 --tiers +object --load 0.6 --seeds 2"
 
 
 @pytest.mark.slow
@@ -35,13 +34,22 @@ def test_tables_fit_80_columns() -> None:
     assert max(map(len, text.splitlines())) <= 80
 
 
-@pytest.mark.parametrize("folder", ["./", "missing/"])
-def test_only_a_bare_name_refers_to_a_bundled_trace(folder: str) -> None:
-    assert CliRunner().invoke(app, ["trace", folder + TRACE]).exit_code == 2
+@pytest.mark.slow
+def test_a_file_is_read_even_if_it_has_the_name_of_a_shape(tmp_path: Path) -> None:
+    rows = [{"timestamp": ms, "input_length": 700, "output_length": 20, "hash_ids": [1, ms]} for ms in (100, 200)]
+    (tmp_path / "chat").write_text("\n".join(map(json.dumps, rows)))
+    command = f"trace {tmp_path}/chat --policy segue --tiers local --load 0.6 --seeds 1 --json"
+    assert json.loads(CliRunner().invoke(app, command).stdout)["untimed"]["unbounded"]["hit_rate"] == 0.25
+
+
+@pytest.mark.parametrize("source", ["missing/chat", "chats"])
+def test_the_error_for_a_missing_file_lists_the_shapes(source: str) -> None:
+    result = CliRunner().invoke(app, ["trace", source])
+    assert result.exit_code == 2 and "(chat, agent)" in result.stderr
 
 
 def test_the_plot_has_scales_and_omits_the_warmup() -> None:
     grid = Grid(workers=2, policies=(PolicyName.ROUND_ROBIN,), errors=(ReportError.PERSISTENT,))
-    distribution, heat_map, _colorbar = plot_trace(TRACE, read_trace(BUNDLED_TRACES / TRACE, 8), grid).axes
+    distribution, heat_map, _colorbar = plot_trace("chat", generate_trace(CHAT, 8), grid).axes
     assert len(distribution.lines[0].get_path()) == 2 * 6 + 1  # One step for each of the six requests after warm-up.
     assert heat_map.get_xlim()[0] > 0 and len(heat_map.get_xticks())

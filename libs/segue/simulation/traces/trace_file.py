@@ -14,7 +14,6 @@ from itertools import groupby
 from pathlib import Path
 
 BLOCK_TOKENS = 512
-BUNDLED_TRACES = Path(__file__).parent / "data"
 _MAX_SPREAD_MS = 3_000.0
 
 
@@ -24,7 +23,7 @@ class TraceError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class TraceRequest:
-    """One recorded request. The last of its `blocks` may be partial."""
+    """One request of a trace. The last of its `blocks` may be partial."""
 
     arrival_ms: float
     input_tokens: int

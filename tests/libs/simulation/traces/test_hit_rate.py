@@ -1,34 +1,34 @@
-"""Untimed hit rates on the bundled traces, against independently computed values."""
+"""Untimed hit rates: the baselines against values worked out by hand, and Segue against the baselines."""
 
 from __future__ import annotations
 
+from statistics import fmean
+
 import pytest
 
+from segue.simulation.traces.generator import CHAT, generate_trace
 from segue.simulation.traces.hit_rate import untimed_hit_rate
-from segue.simulation.traces.trace_file import BUNDLED_TRACES, read_trace
+from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
 
-SYNTHETIC, DYNAMO = "mooncake_synthetic_trace.jsonl", "dynamo_mooncake_trace_1000.jsonl"
+# Two conversations of two turns each, with a shared first block: 14 blocks, of which 7 are distinct.
+PROMPTS = [(0, 1, 2), (0, 1, 2, 3), (0, 4, 5), (0, 4, 5, 6)]
 
 
 @pytest.mark.parametrize(
-    ("trace", "policy", "hit_rate", "imbalance"),
-    [
-        (SYNTHETIC, "unbounded", 0.640, 1.0),
-        (SYNTHETIC, "round-robin", 0.194, 1.04),
-        (SYNTHETIC, "longest-prefix", 0.640, 1.15),
-        (DYNAMO, "round-robin", 0.291, 1.35),
-        (DYNAMO, "longest-prefix", 0.351, 7.38),
-    ],
+    ("policy", "computed_blocks"),
+    [("unbounded", [7]), ("round-robin", [5, 7]), ("longest-prefix", [7, 0]), ("balanced", [6, 4])],
 )
-def test_baselines_reach_their_known_hit_rates(trace: str, policy: str, hit_rate: float, imbalance: float) -> None:
-    result = untimed_hit_rate(read_trace(BUNDLED_TRACES / trace), policy)
-    assert result.hit_rate == pytest.approx(hit_rate, abs=0.0006)
-    assert result.max_over_mean_work == pytest.approx(imbalance, abs=0.006)
+def test_baselines_reach_their_known_hit_rates(policy: str, computed_blocks: list[int]) -> None:
+    requests = [TraceRequest(0.0, len(blocks) * BLOCK_TOKENS, 1, blocks) for blocks in PROMPTS]
+    result = untimed_hit_rate(requests, policy, workers=2)
+    assert result.hit_rate == pytest.approx(1 - sum(computed_blocks) / 14)
+    assert result.max_over_mean_work == pytest.approx(max(computed_blocks) / fmean(computed_blocks))
 
 
 def test_segue_matches_the_balanced_baseline() -> None:
-    result = untimed_hit_rate(read_trace(BUNDLED_TRACES / DYNAMO), "segue")
-    assert result.hit_rate >= 0.378 and result.max_over_mean_work <= 1.11
+    requests = generate_trace(CHAT)
+    segue, balanced = untimed_hit_rate(requests, "segue"), untimed_hit_rate(requests, "balanced")
+    assert segue.hit_rate >= balanced.hit_rate - 0.002 and segue.max_over_mean_work <= 1.11
 
 
 def test_an_unknown_policy_is_rejected() -> None:

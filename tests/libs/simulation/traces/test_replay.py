@@ -10,14 +10,15 @@ import pytest
 
 from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
+from segue.simulation.traces.generator import CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import BUNDLED_TRACES, TraceRequest, read_trace
+from segue.simulation.traces.trace_file import TraceRequest
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 
 @cache
 def trace(limit: int, load: float = 0.6, tiers: TierSet = TierSet.LOCAL) -> list[TraceRequest]:
-    return scale_to_load(read_trace(BUNDLED_TRACES / "dynamo_mooncake_trace_1000.jsonl", limit), load, tiers, 8)
+    return scale_to_load(generate_trace(CHAT, limit), load, tiers, 8)
 
 
 def replay_digest(seed: int) -> str:
