@@ -1,7 +1,7 @@
 """Capacity accounting and eviction order for the RAM and SSD tiers.
 
-Readers hold leases on objects. A leased object is never evicted. If it is removed, lookups stop finding it, but its
-bytes count against the capacity until the last lease ends.
+Readers borrow objects. A borrowed object is never evicted. If it is removed, lookups stop finding it, but its
+bytes count against the capacity until the last reader releases it.
 
 Eviction uses GreedyDual-Size-Frequency (Cherkasova, 1998). An object's priority is `clock + uses * reload cost / size`,
 computed at its last use. The lowest priority is evicted and becomes the new clock, which ages unused objects.
@@ -30,7 +30,7 @@ class Entry:
     size: int
     priority: float = 0.0
     uses: int = 1
-    leases: int = 0
+    readers: int = 0
     removed: bool = False
     verified_stamp: ChangeStamp | None = None
 
@@ -55,7 +55,7 @@ class CacheIndex:
         self._heap: list[tuple[float, int, ObjectKey]] = []
         self._clock = 0.0
         self._sequence = 0
-        self._leases = 0
+        self._readers = 0
         self._evictions = 0
         self.used = 0
         self.reserved = 0
@@ -71,7 +71,7 @@ class CacheIndex:
 
     def occupancy(self) -> Occupancy:
         """Return the current metrics. This method needs no lock."""
-        return Occupancy(self.used, self.cap, self._leases, self._evictions)
+        return Occupancy(self.used, self.cap, self._readers, self._evictions)
 
     def get(self, key: ObjectKey) -> Entry | None:
         return self._entries.get(key)
@@ -92,17 +92,17 @@ class CacheIndex:
         self._rank(entry)
         return entry
 
-    def lease(self, entry: Entry) -> None:
+    def borrow(self, entry: Entry) -> None:
         """Protect an entry from eviction until `release`, and count the use."""
-        self._leases += 1
-        entry.leases += 1
+        self._readers += 1
+        entry.readers += 1
         entry.uses = min(_MAX_USES, entry.uses + 1)
 
     def release(self, entry: Entry) -> bool:
-        """End a lease. Return True if the entry was removed meanwhile and the caller must now `free` it."""
-        self._leases -= 1
-        entry.leases -= 1
-        if entry.leases:
+        """End a read. Return True if the entry was removed meanwhile and the caller must now `free` it."""
+        self._readers -= 1
+        entry.readers -= 1
+        if entry.readers:
             return False
         if entry.removed:
             return True
@@ -110,7 +110,7 @@ class CacheIndex:
         return False
 
     def remove(self, entry: Entry) -> bool:
-        """Hide an entry from lookups. Return True if it has no leases, so that the caller must `free` it."""
+        """Hide an entry from lookups. Return True if it has no readers, so that the caller must `free` it."""
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
             siblings = self._keys_by_chunk[_chunk_id(entry.key)]
@@ -118,7 +118,7 @@ class CacheIndex:
             if not siblings:
                 del self._keys_by_chunk[_chunk_id(entry.key)]
             entry.removed = True
-        return entry.leases == 0
+        return entry.readers == 0
 
     def free(self, entry: Entry) -> None:
         """Stop counting the bytes of a removed entry."""
@@ -133,12 +133,12 @@ class CacheIndex:
         self.reserved -= size
 
     def pop_victim(self) -> Entry | None:
-        """Remove and return the next entry to evict, or None if all are leased. The caller must `free` it."""
+        """Remove and return the next entry to evict, or None if all are borrowed. The caller must `free` it."""
         while self._heap:
             priority, _, key = heapq.heappop(self._heap)
             entry = self._entries.get(key)
-            if entry is None or entry.priority != priority or entry.leases:
-                continue  # The heap item is stale, or the entry is leased and will be ranked again on release.
+            if entry is None or entry.priority != priority or entry.readers:
+                continue  # The heap item is stale, or the entry is borrowed and will be ranked again on release.
             self._clock = max(self._clock, priority)
             self._evictions += 1
             self.remove(entry)

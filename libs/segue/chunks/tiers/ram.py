@@ -1,7 +1,7 @@
 """The RAM tier: recently used KV cache chunks in the worker's host memory.
 
-Each object is one buffer, which readers lease without copying. The capacity is exact: it also covers copies in progress
-and removed objects that are still being read.
+Each object is one buffer, which readers borrow without copying. The capacity is exact: it also covers copies in
+progress and removed objects that are still being read.
 
 Memory has no modification time, so a 64-bit checksum detects changes to verified bytes. It is recomputed on each read,
 which is much cheaper than BLAKE3, and a mismatch triggers full verification.
@@ -86,7 +86,7 @@ class RamTier:
             return key in self._index
 
     def peek(self, key: ObjectKey) -> memoryview | None:
-        """Return an object's unverified bytes, or None, without taking a lease or counting a use."""
+        """Return an object's unverified bytes, or None, without borrowing them or counting a use."""
         with self._lock:
             return self._data.get(key)
 
@@ -99,7 +99,7 @@ class RamTier:
             self.meter.observe(count, (time.monotonic() - started) * 1e3)
 
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Lease an object's buffer without copying it."""
+        """Borrow an object's buffer without copying it."""
         if abort is not None and abort.is_set():
             raise AbortedError(f"read of {key.text} was cancelled")
         with self._lock:
@@ -107,12 +107,12 @@ class RamTier:
             entry = self._index.get(key)
             if entry is None:
                 raise MissingObjectError(f"{key.text} is not in host memory", remedy="try another tier")
-            self._index.lease(entry)
+            self._index.borrow(entry)
             data = self._data[key]
             self.counts.record_read(data.nbytes)
         if abort is not None:
             abort.add_received(data.nbytes)
-        return _LeasedBuffer(self, entry, data)
+        return _BorrowedBuffer(self, entry, data)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """Return the object's size, or None if it is not stored."""
@@ -234,7 +234,7 @@ class RamTier:
         self._notify_removed([entry])
 
     def _free(self, entry: Entry) -> None:
-        """Free a removed entry that has no leases."""
+        """Free a removed entry that has no readers."""
         if entry.key not in self._index:
             self._data.pop(entry.key, None)
         self._index.free(entry)
@@ -248,7 +248,7 @@ class RamTier:
             raise TierClosedError("the RAM tier is closed")
 
     def close(self) -> None:
-        """Drop all objects. Leased buffers stay valid until they are released."""
+        """Drop all objects. Borrowed buffers stay valid until they are released."""
         with self._lock:
             self._closed = True
             for entry in list(self._index):
@@ -257,7 +257,7 @@ class RamTier:
             self._data.clear()
 
 
-class _LeasedBuffer:
+class _BorrowedBuffer:
     """An `ObjectBuffer` that protects its object from eviction until it is released."""
 
     def __init__(self, tier: RamTier, entry: Entry, data: memoryview) -> None:

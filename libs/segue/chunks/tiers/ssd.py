@@ -1,6 +1,6 @@
 """The SSD tier: KV cache chunks as files in the worker's chunk directory.
 
-A read memory-maps the file and holds a lease, which protects the file from eviction. A write evicts other files until
+A read borrows and memory-maps the file, which protects it from eviction. A write evicts other files until
 it fits both the tier's capacity and the file system's free space. If it cannot fit, it is refused. Files that fail
 verification move to a quarantine folder.
 
@@ -178,7 +178,7 @@ class SsdTier:
             path.unlink(missing_ok=True)
 
     def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Lease and memory-map an object's file. Verification, not this method, detects a truncated file."""
+        """Borrow and memory-map an object's file. Verification, not this method, detects a truncated file."""
         if abort is not None and abort.is_set():
             raise AbortedError(f"read of {key.text} was cancelled")
         with self._lock:
@@ -186,7 +186,7 @@ class SsdTier:
             entry = self._index.get(key)
             if entry is None:
                 raise MissingObjectError(f"{key.text} is not in the chunk directory", remedy="try another tier")
-            self._index.lease(entry)
+            self._index.borrow(entry)
         try:
             mapped = self._files.map(key)
         except OSError as error:
@@ -202,7 +202,7 @@ class SsdTier:
         self.counts.record_read(mapped.data.nbytes)
         if abort is not None:
             abort.add_received(mapped.data.nbytes)
-        return _LeasedFile(self, entry, mapped)
+        return _BorrowedFile(self, entry, mapped)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """Return the object's size from the index, or None if it is not stored."""
@@ -340,7 +340,7 @@ class SsdTier:
             self._index.unreserve(size)
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """Remove an object. A leased file is deleted when its last lease ends."""
+        """Remove an object. A borrowed file is deleted when its last reader releases it."""
         with self._lock:
             self._check_open()
             entry = self._index.get(key)
@@ -380,13 +380,13 @@ class SsdTier:
             raise TierClosedError(f"chunk directory {self._files.root} is closed")
 
     def close(self) -> None:
-        """Unlock the directory. Leased files stay mapped until they are released."""
+        """Unlock the directory. Borrowed files stay mapped until they are released."""
         with self._lock:
             self._closed = True
         self._files.close()
 
 
-class _LeasedFile:
+class _BorrowedFile:
     """An `ObjectBuffer` that protects a mapped file from eviction until it is released."""
 
     def __init__(self, directory: SsdTier, entry: Entry, mapped: MappedFile) -> None:

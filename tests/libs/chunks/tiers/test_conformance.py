@@ -356,7 +356,7 @@ def test_capacity_is_exact_across_restarts(open_bounded_tier):
         assert set(tier.objects()) <= set(keys_before)
 
 
-def test_leased_objects_are_kept_and_counted(open_bounded_tier):
+def test_borrowed_objects_are_kept_and_counted(open_bounded_tier):
     objects = [sample(40_000 + seed) for seed in range(3)]
     size = objects[0][0].size
     tier = open_bounded_tier(2 * size)
@@ -365,7 +365,7 @@ def test_leased_objects_are_kept_and_counted(open_bounded_tier):
     held = [open_verified(tier, expected, timeout_s=TIMEOUT_S) for _, expected in objects[:2]]
     with pytest.raises(TierFullError):
         tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
-    # A removed object counts against the capacity until its lease ends.
+    # A removed object counts against the capacity until it is released.
     tier.remove(objects[0][0].key, timeout_s=TIMEOUT_S)
     assert tier.used == 2 * size and bytes(held[0].view.data) == objects[0][0].to_bytes()
     with pytest.raises(TierFullError):
@@ -375,7 +375,7 @@ def test_leased_objects_are_kept_and_counted(open_bounded_tier):
     tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
     assert tier.used == 2 * size and bytes(held[1].view.data) == objects[1][0].to_bytes()
     held[1].release()
-    assert tier.occupancy().leases == 0
+    assert tier.occupancy().readers == 0
 
 
 def test_unused_object_is_evicted_first(open_bounded_tier):
@@ -436,4 +436,4 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
     assert not failures, failures
     assert seen["read"] > 10 and seen["created"] > 4 + 10, "nothing was evicted"
     assert tier.used == sum(tier.stat(key, timeout_s=TIMEOUT_S).size for key in tier.objects())
-    assert tier.occupancy().leases == 0
+    assert tier.occupancy().readers == 0

@@ -115,7 +115,7 @@ def test_peer_serves_from_ram(directory: SsdTier) -> None:
         assert (
             memory.counts.transferred_bytes["read"] == encoded.size and directory.counts.transferred_bytes["read"] == 0
         )
-        wait_until(lambda: memory.occupancy().leases == 0)
+        wait_until(lambda: memory.occupancy().readers == 0)
         assert served.chunks.counts.served_bytes == encoded.size and served.client.counts.errors["missing"] == 1
     finally:
         served.close()
@@ -141,13 +141,13 @@ def test_removal_during_a_send_does_not_corrupt_it(directory: SsdTier, medium: s
         try:
             tier.put(other.key, other.parts, timeout_s=TIMEOUT_S)
         except TierError:
-            assert medium == "memory"  # The leased object still occupies the space.
+            assert medium == "memory"  # The borrowed object still occupies the space.
         data += [piece.data async for piece in pieces]
         return b"".join(data)
 
     try:
         assert served.server_loop.run(read()) == encoded.to_bytes()
-        assert tier.occupancy().leases == 0
+        assert tier.occupancy().readers == 0
         tier.put(other.key, other.parts, timeout_s=TIMEOUT_S)
     finally:
         served.close()
@@ -226,7 +226,7 @@ def test_cancellation_frees_client_and_server(served: ServedPeer, link: FaultyLi
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
     wait_until(lambda: served.chunks.counts.streams == 0)
-    assert served.directory.occupancy().leases == 0
+    assert served.directory.occupancy().readers == 0
 
 
 def test_unresponsive_peer_times_out(served: ServedPeer, link: FaultyLink, large) -> None:

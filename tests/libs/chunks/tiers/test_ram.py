@@ -76,7 +76,7 @@ def test_callbacks_report_additions_and_removals() -> None:
 
 
 class RamMachine(RuleBasedStateMachine):
-    """After any operations, the accounting and callbacks match the contents and leased bytes are intact."""
+    """After any operations, the accounting and callbacks match the contents and borrowed bytes are intact."""
 
     SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16))) for seed in range(16)]
 
@@ -103,7 +103,7 @@ class RamMachine(RuleBasedStateMachine):
             assert encoded.size > self.memory.cap or self.held
 
     @rule(index=st.integers(0, 15))
-    def lease(self, index: int) -> None:
+    def borrow(self, index: int) -> None:
         encoded, expected = self.SAMPLES[index]
         try:
             self.held.append((encoded.to_bytes(), open_verified(self.memory, expected, timeout_s=1)))
@@ -132,12 +132,12 @@ class RamMachine(RuleBasedStateMachine):
         counted = sum(memory.stat(key, timeout_s=1).size for key in memory.objects())
         assert counted <= memory.used <= memory.cap
         assert memory.used == counted or self.held
-        assert memory.occupancy().used_bytes == memory.used and memory.occupancy().leases == len(self.held)
+        assert memory.occupancy().used_bytes == memory.used and memory.occupancy().readers == len(self.held)
         assert self.reported == {key.hash for key in memory.objects()}
         assert set(memory._data) == set(memory.objects())
 
     @invariant()
-    def leased_bytes_are_unchanged(self) -> None:
+    def borrowed_bytes_are_unchanged(self) -> None:
         for data, opened in getattr(self, "held", []):
             assert bytes(opened.view.data) == data
 

@@ -127,22 +127,22 @@ def test_externally_deleted_file_is_dropped_from_the_index(tmp_path: Path) -> No
     directory.close()
 
 
-def test_eviction_skips_leased_and_reused_files(tmp_path: Path) -> None:
+def test_eviction_skips_borrowed_and_reused_files(tmp_path: Path) -> None:
     samples = [sample(seed) for seed in range(4)]
     size = samples[0][0].size
     directory = SsdTier(tmp_path, cap=3 * size)
     for encoded, _ in samples[:3]:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
-    leased = open_verified(directory, samples[0][1], timeout_s=5)
+    borrowed = open_verified(directory, samples[0][1], timeout_s=5)
     open_verified(directory, samples[1][1], timeout_s=5).release()  # This leaves only the third file unused.
     directory.put(samples[3][0].key, samples[3][0].parts, timeout_s=5)
     assert set(directory.objects()) == {samples[0][0].key, samples[1][0].key, samples[3][0].key}
-    assert bytes(leased.view.data) == samples[0][0].to_bytes()
-    leased.release()
+    assert bytes(borrowed.view.data) == samples[0][0].to_bytes()
+    borrowed.release()
     directory.close()
 
 
-def test_write_is_refused_when_all_files_are_leased(tmp_path: Path) -> None:
+def test_write_is_refused_when_all_files_are_borrowed(tmp_path: Path) -> None:
     samples = [sample(seed) for seed in range(3)]
     directory = SsdTier(tmp_path, cap=2 * samples[0][0].size)
     held = []
@@ -209,7 +209,7 @@ def test_writes_pause_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 class SsdMachine(RuleBasedStateMachine):
-    """After any sequence of operations, the accounting matches the disk and leased bytes are intact."""
+    """After any sequence of operations, the accounting matches the disk and borrowed bytes are intact."""
 
     SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16))) for seed in range(24)]
 
@@ -227,11 +227,11 @@ class SsdMachine(RuleBasedStateMachine):
             self.directory.put(encoded.key, encoded.parts, timeout_s=5)
             assert encoded.key in self.directory.objects()
         except TierFullError:
-            leased = sum(len(data) for data, _ in self.held)
-            assert encoded.size > self.directory.cap or leased
+            borrowed = sum(len(data) for data, _ in self.held)
+            assert encoded.size > self.directory.cap or borrowed
 
     @rule(index=st.integers(0, 23))
-    def lease(self, index: int) -> None:
+    def borrow(self, index: int) -> None:
         encoded, expected = self.SAMPLES[index]
         try:
             self.held.append((encoded.to_bytes(), open_verified(self.directory, expected, timeout_s=5)))
@@ -269,16 +269,16 @@ class SsdMachine(RuleBasedStateMachine):
             return
         sizes = {key.text: (self.root / key.text).stat().st_size for key in self.directory.objects()}
         counted = sum(sizes.values())
-        leased_only = self.directory.used - counted
+        borrowed_only = self.directory.used - counted
         assert self.directory.used <= self.directory.cap
-        # Only removed files that are still leased may be counted without being indexed.
-        assert leased_only >= 0 and (leased_only == 0 or self.held)
+        # Only removed files that are still borrowed may be counted without being indexed.
+        assert borrowed_only >= 0 and (borrowed_only == 0 or self.held)
         if not self.held:
             assert self.directory.used == bytes_on_disk(self.root)
             assert {str(path.relative_to(self.root)) for path in files(self.root)} == set(sizes)
 
     @invariant()
-    def leased_bytes_are_unchanged(self) -> None:
+    def borrowed_bytes_are_unchanged(self) -> None:
         for data, opened in getattr(self, "held", []):
             assert bytes(opened.view.data) == data
 

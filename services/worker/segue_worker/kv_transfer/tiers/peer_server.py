@@ -1,6 +1,6 @@
 """Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
 
-An object is leased while it is sent, so it cannot be evicted. Pieces are copied one at a time and on threads, because
+An object is borrowed while it is sent, so it cannot be evicted. Pieces are copied one at a time and on threads, because
 reading a memory-mapped file can block. The receiver verifies the bytes, so this side does not.
 """
 
@@ -24,7 +24,7 @@ from segue_worker.kv_transfer.metrics import PeerServerCounts
 _MAX_STREAMS = 8
 """Limits the bandwidth that peers take from this worker. A peer that is refused reads from its next source."""
 _THREADS = 2
-_LEASE_TIMEOUT_S = 5.0
+_BORROW_TIMEOUT_S = 5.0
 
 
 class PeerServer:
@@ -67,9 +67,9 @@ class PeerServer:
 
     async def _read_pieces(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
         loop = asyncio.get_running_loop()
-        lease = loop.run_in_executor(self._executor, self._lease, request)
+        borrowing = loop.run_in_executor(self._executor, self._borrow, request)
         try:
-            buffer = await run_to_completion(lease)
+            buffer = await run_to_completion(borrowing)
             size = buffer.data.nbytes
             if size == 0:  # The file was truncated. The size lets the peer report it as corrupt.
                 yield pb.FetchChunkResponse(size=0)
@@ -78,16 +78,16 @@ class PeerServer:
                 copy = loop.run_in_executor(self._executor, _copy, buffer, offset, min(offset + PIECE_BYTES, end))
                 yield pb.FetchChunkResponse(offset=offset, data=await run_to_completion(copy), size=size)
         finally:
-            # This also covers a peer that disconnected while the lease was being taken.
-            if lease.exception() is None:
-                lease.result().release()
+            # This also covers a peer that disconnected while the object was being borrowed.
+            if borrowing.exception() is None:
+                borrowing.result().release()
 
-    def _lease(self, request: pb.FetchChunkRequest) -> ObjectBuffer:
+    def _borrow(self, request: pb.FetchChunkRequest) -> ObjectBuffer:
         for tier in self._tiers:
             for key in tier.find(request.fingerprint, request.owner, request.hash, request.group):
                 if request.content_id in ("", key.content_id):
                     with suppress(TierError):
-                        return tier.get(key, 0, timeout_s=_LEASE_TIMEOUT_S)
+                        return tier.get(key, 0, timeout_s=_BORROW_TIMEOUT_S)
         raise KeyError(f"group {request.group} of chunk {request.hash}")
 
 

@@ -1,6 +1,6 @@
 """A restore loads only verified bytes, waits for a bounded time, and reports how far it got.
 
-Closing a worker at the end of each test also checks that no memory or lease is still held.
+Closing a worker at the end of each test also checks that no memory or borrowed object is still held.
 """
 
 import asyncio
@@ -231,7 +231,7 @@ async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_w
     for _ in range(3):
         restore.cancel()
         await asyncio.sleep(0.01)
-        assert not restore.done() and worker.ssd.occupancy().leases > 0
+        assert not restore.done() and worker.ssd.occupancy().readers > 0
     resume.set()
     with pytest.raises(asyncio.CancelledError):
         await restore

@@ -61,7 +61,7 @@ class StorageWorker:
         await self._channel.close()
         restore = self.counts.restore
         assert restore.waiting == restore.fetch_bytes == restore.hedging == 0
-        assert all(tier.occupancy().leases == 0 for tier in self.storage.tiers.local.tiers)
+        assert all(tier.occupancy().readers == 0 for tier in self.storage.tiers.local.tiers)
 
     async def register(self, address: str = "127.0.0.1:1") -> int:
         """Register the worker and return its epoch. Lookups list only the replicas of registered workers."""

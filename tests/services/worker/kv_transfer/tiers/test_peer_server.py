@@ -1,4 +1,4 @@
-"""The peer server streams byte ranges in bounded pieces and always returns its leases."""
+"""The peer server streams byte ranges in bounded pieces and always releases the objects that it borrowed."""
 
 import asyncio
 from contextlib import aclosing, closing
@@ -52,20 +52,20 @@ async def test_a_different_content_id_is_missing(server):
     assert server.counts == PeerServerCounts()
 
 
-async def test_a_stream_holds_its_lease_and_slot_until_it_is_closed(server, ssd):
+async def test_a_stream_holds_its_object_and_slot_until_it_is_closed(server, ssd):
     async with aclosing(server.stream(request())) as stream:
         await anext(stream)
-        assert ssd.occupancy().leases == 1
+        assert ssd.occupancy().readers == 1
         with pytest.raises(StreamLimitError):
             await anext(server.stream(request()))
-    assert (ssd.occupancy().leases, server.counts) == (0, PeerServerCounts())
+    assert (ssd.occupancy().readers, server.counts) == (0, PeerServerCounts())
 
 
-async def test_a_disconnect_while_the_lease_is_being_taken_does_not_leak_it(server, ssd):
-    with stalled(ssd, "get") as leasing:
+async def test_a_disconnect_while_the_object_is_being_borrowed_does_not_leak_it(server, ssd):
+    with stalled(ssd, "get") as borrowing:
         first_piece = asyncio.ensure_future(anext(server.stream(request())))
-        await until(leasing.is_set)
+        await until(borrowing.is_set)
         first_piece.cancel()
     await asyncio.wait([first_piece])
     await server.aclose()
-    assert ssd.occupancy().leases == 0
+    assert ssd.occupancy().readers == 0
