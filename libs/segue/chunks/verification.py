@@ -92,7 +92,7 @@ def _check_identity(buffer: ObjectBuffer, expected: ExpectedObject) -> ObjectVie
     try:
         if view.metadata != expected.metadata or view.group != expected.group:
             raise SwappedObjectError(
-                f"object is {view.metadata}, expected {expected.metadata}: quarantine it and recompute"
+                f"object is {view.metadata}, expected {expected.metadata}: discard it and recompute"
             )
         check_tokens(view, expected.tokens)
     except BaseException:

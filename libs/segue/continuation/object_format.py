@@ -182,7 +182,7 @@ def header_size(start: "Buffer") -> int:
     """
     header_end = _LENGTH_BYTES + int.from_bytes(memoryview(start)[:_LENGTH_BYTES], "little")
     if header_end > _LENGTH_BYTES + _MAX_HEADER_BYTES:
-        raise MalformedObjectError(f"object declares a header of {header_end} bytes: not a chunk object, quarantine it")
+        raise MalformedObjectError(f"object declares a header of {header_end} bytes: not a chunk object, discard it")
     return header_end
 
 
@@ -195,15 +195,15 @@ def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, LayerGroup, O
         group = parse_group_name(metadata.group, tuple(layers))
         expected = object_format(metadata, group)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise MalformedObjectError(f"object's header cannot be read ({error}): quarantine it and recompute") from error
+        raise MalformedObjectError(f"object's header cannot be read ({error}): discard it and recompute") from error
     if header != expected.header:
         raise MalformedObjectError(
-            "object's header is not the canonical one for its metadata: quarantine it and recompute"
+            "object's header is not the canonical one for its metadata: discard it and recompute"
         )
     if size < expected.size:
         raise TruncatedObjectError(f"object has {size} of {expected.size} bytes: fetch it again")
     if size > expected.size:
-        raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: quarantine it")
+        raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: discard it")
     return metadata, group, expected
 
 

@@ -201,13 +201,13 @@ def open_object(
         if view.group != group:
             raise SwappedObjectError(
                 f"object {metadata.hash} holds layers {view.group.layers}, the model has {group.layers}: "
-                "quarantine it and recompute"
+                "discard it and recompute"
             )
         _check_content(view, content)
         if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
             raise TokenMismatchError(
                 f"object {metadata.hash} does not match the prompt's token ids in [{metadata.start}, {metadata.end}): "
-                "quarantine it and recompute"
+                "discard it and recompute"
             )
     except BaseException:
         view.release()
@@ -240,10 +240,10 @@ def _check_chunk_hash(view: ObjectView) -> None:
     try:
         chunk_hash = node_hash(view.metadata.parent, view.token_ids())
     except IdentityError as error:
-        raise TokenMismatchError(f"object {view.metadata.hash}: {error}; quarantine it and recompute") from error
+        raise TokenMismatchError(f"object {view.metadata.hash}: {error}; discard it and recompute") from error
     if chunk_hash != view.metadata.hash:
         raise TokenMismatchError(
-            f"object {view.metadata.hash} holds tokens that hash to {chunk_hash}: quarantine it and recompute"
+            f"object {view.metadata.hash} holds tokens that hash to {chunk_hash}: discard it and recompute"
         )
 
 
@@ -265,7 +265,7 @@ def _check_content(view: ObjectView, content: str) -> None:
 
 
 def _content_mismatch(actual: str, expected: str) -> ContentMismatchError:
-    return ContentMismatchError(f"object's content id is {actual}, expected {expected}: quarantine it and recompute")
+    return ContentMismatchError(f"object's content id is {actual}, expected {expected}: discard it and recompute")
 
 
 def _check_metadata(actual: ObjectMetadata, expected: ObjectMetadata) -> None:
@@ -275,4 +275,4 @@ def _check_metadata(actual: ObjectMetadata, expected: ObjectMetadata) -> None:
 
 def _check_equal(name: str, actual: object, expected: object) -> None:
     if actual != expected:
-        raise SwappedObjectError(f"object's {name} is {actual}, expected {expected}: quarantine it and recompute")
+        raise SwappedObjectError(f"object's {name} is {actual}, expected {expected}: discard it and recompute")

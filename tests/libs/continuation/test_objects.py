@@ -188,7 +188,7 @@ def test_swapped_files_are_detected():
         for content in (ENCODED.content_id, other.content_id):
             with pytest.raises(SwappedObjectError, match=name) as caught:
                 open_sample(other.to_bytes(), content=content)
-            assert "quarantine" in str(caught.value)
+            assert "discard it" in str(caught.value)
 
 
 def test_same_chunk_with_different_values_has_a_different_content_id():

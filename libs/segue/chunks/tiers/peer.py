@@ -259,7 +259,7 @@ class Peer:
         return self._client.run_blocking(lambda: self._client.stat(self, key, timeout_s), timeout_s, operation, None)
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Count a corrupt object. The peer quarantines its copy when it next verifies it."""
+        """Count a corrupt object. The peer discards its copy when it next verifies it."""
         self._client.counts.errors["corrupt"] += 1
 
     def probe(self, timeout_s: float = 2.0) -> None:

@@ -2,7 +2,7 @@
 
 A read borrows and memory-maps the file, which protects it from eviction. A write evicts other files until
 it fits both the tier's capacity and the file system's free space. If it cannot fit, it is refused. Files that fail
-verification move to a quarantine folder.
+verification are set aside for inspection.
 
 The directory may be emptied or deleted while in use: the next write or failed read recreates it and forgets the lost
 files. Tier methods report disk errors as `TierError`, never as `OSError`, so callers carry on with other tiers.
@@ -51,7 +51,7 @@ class SsdTier:
         cap: Capacity in bytes, including writes in progress.
         keep_free: Bytes of the file system to leave free for other users.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
-        on_removed: Called after a file is evicted, quarantined, removed or lost. It runs on the calling thread,
+        on_removed: Called after a file is evicted, rejected, removed or lost. It runs on the calling thread,
             outside the tier's lock.
         full_cooldown_s: How long writes are refused after one fails on a full disk.
 
@@ -115,7 +115,7 @@ class SsdTier:
         files = sorted(self._files.scan(), key=lambda file: file.modified_ns)
         for file in files:
             if file.key is None:
-                self._files.quarantine(file.path, "unknown")
+                self._files.set_aside(file.path, "unknown")
             else:
                 self._index.add(file.key, file.size)
         with self._lock:
@@ -351,7 +351,7 @@ class SsdTier:
         self._notify_removed([entry])
 
     def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Quarantine a corrupt file. Current readers keep their mappings."""
+        """Set a corrupt file aside. Current readers keep their mappings."""
         with self._lock:
             entry = self._index.get(key)
             if entry is None:
@@ -359,7 +359,7 @@ class SsdTier:
             self.counts.errors["corrupt"] += 1
             if self._index.remove(entry):
                 self._index.free(entry)
-            self._files.quarantine(self._files.path(key), error.reason)
+            self._files.set_aside(self._files.path(key), error.reason)
         self._notify_removed([entry])
 
     def _free(self, entry: Entry) -> None:

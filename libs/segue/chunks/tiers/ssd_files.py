@@ -28,7 +28,7 @@ from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 
 _MAX_WRITEV_PARTS = 512  # Stays below IOV_MAX, which is 1024.
-_MAX_QUARANTINED_FILES = 16
+_MAX_CORRUPT_FILES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class DirectoryFiles:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self._tmp, self._quarantine = root / "tmp", root / "quarantine"
+        self._tmp, self._corrupt = root / "tmp", root / "quarantine"
         self._lock_fd = -1
         try:
             self._create_and_lock()
@@ -82,7 +82,7 @@ class DirectoryFiles:
 
     def intact(self) -> bool:
         """Whether the lock, the UUID and the working folders are still in place."""
-        return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._quarantine, self.root / "node")))
+        return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._corrupt, self.root / "node")))
 
     def recreate(self) -> None:
         """Restore what `intact` checks. The UUID stays the same, because the worker is registered under it.
@@ -101,7 +101,7 @@ class DirectoryFiles:
             return False
 
     def _create_and_lock(self) -> None:
-        for folder in (self.root, self._tmp, self._quarantine):
+        for folder in (self.root, self._tmp, self._corrupt):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._holds_lock():
             return
@@ -188,12 +188,12 @@ class DirectoryFiles:
         path.unlink(missing_ok=True)
         self._prune(path.parent)
 
-    def quarantine(self, path: Path, reason: str) -> None:
-        """Move a file to the quarantine folder and delete the oldest files there. If the move fails, delete it."""
+    def set_aside(self, path: Path, reason: str) -> None:
+        """Move a file to the folder of corrupt files and delete the oldest there. If the move fails, delete it."""
         try:
-            path.rename(self._quarantine / f"{reason}-{path.name}")
-            newest_first = sorted(self._quarantine.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
-            for old in newest_first[_MAX_QUARANTINED_FILES:]:
+            path.rename(self._corrupt / f"{reason}-{path.name}")
+            newest_first = sorted(self._corrupt.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
+            for old in newest_first[_MAX_CORRUPT_FILES:]:
                 old.unlink(missing_ok=True)
         except FileNotFoundError:
             return

@@ -47,14 +47,14 @@ class Harness:
         writer: The tier that stores the objects. It differs from `source` only for a peer.
         corrupt: Replaces an object's bytes without the tier's knowledge.
         num_rejected: Returns how many corrupt objects the source has counted.
-        quarantines: Whether the source stops serving an object that failed verification.
+        discards: Whether the source stops serving an object that failed verification.
     """
 
     source: Source
     writer: Tier
     corrupt: Callable[[ObjectKey, bytes], None]
     num_rejected: Callable[[], int]
-    quarantines: bool
+    discards: bool
 
 
 @pytest.fixture(params=["memory", "directory", "served", "store"], ids=["ram", "ssd", "peer", "object_store"])
@@ -74,15 +74,15 @@ def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Harness:
 
     match request.param:
         case "memory":
-            return Harness(tier, tier, corrupt_buffer, lambda: tier.counts.errors["corrupt"], quarantines=True)
+            return Harness(tier, tier, corrupt_buffer, lambda: tier.counts.errors["corrupt"], discards=True)
         case "directory":
-            return Harness(tier, tier, corrupt_file, lambda: tier.counts.errors["corrupt"], quarantines=True)
+            return Harness(tier, tier, corrupt_file, lambda: tier.counts.errors["corrupt"], discards=True)
         case "served":
             return Harness(
-                tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.errors["corrupt"], quarantines=False
+                tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.errors["corrupt"], discards=False
             )
         case _:
-            return Harness(tier, tier, corrupt_object, lambda: tier.counts.errors["corrupt"], quarantines=False)
+            return Harness(tier, tier, corrupt_object, lambda: tier.counts.errors["corrupt"], discards=False)
 
 
 @pytest.fixture(params=["ram", "ssd"])
@@ -192,9 +192,9 @@ def test_corruption_is_detected_and_counted(harness, chunk, damage):
         open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
     # Remote tiers refuse a wrong size before reading, which does not count as a rejected object.
     assert harness.num_rejected() == before + isinstance(caught.value, ObjectError)
-    with pytest.raises(MissingObjectError if harness.quarantines else (ObjectError, SizeMismatchError)):
+    with pytest.raises(MissingObjectError if harness.discards else (ObjectError, SizeMismatchError)):
         open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-    if harness.quarantines:
+    if harness.discards:
         assert put(harness, encoded).created
         open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
 

@@ -1,4 +1,4 @@
-"""The SSD tier: restarts, eviction, quarantine, full disks and crashes."""
+"""The SSD tier: restarts, eviction, corrupt files, full disks and crashes."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_one_process_per_directory(tmp_path: Path) -> None:
     SsdTier(tmp_path, cap=1 << 20).close()
 
 
-def test_corrupt_file_is_quarantined_and_reported(tmp_path: Path) -> None:
+def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     removed_keys: list[ObjectKey] = []
     directory = SsdTier(tmp_path, cap=1 << 30, on_removed=removed_keys.append)
     encoded, expected = sample(1)
@@ -103,7 +103,7 @@ def test_corrupt_file_is_quarantined_and_reported(tmp_path: Path) -> None:
     directory.close()
 
 
-def test_the_quarantine_is_bounded(tmp_path: Path) -> None:
+def test_only_the_latest_corrupt_files_are_kept(tmp_path: Path) -> None:
     directory = SsdTier(tmp_path, cap=1 << 30)
     for seed in range(20):
         encoded, expected = sample(seed)

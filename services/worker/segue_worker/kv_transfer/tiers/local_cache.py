@@ -135,7 +135,7 @@ class LocalCache:
     def read_verified(
         self, fingerprint: str, owner: str, chunk_hash: str, group: str
     ) -> tuple[ObjectKey, memoryview] | None:
-        """Return the key and a private copy of an intact cached object, or None. Corrupt copies are quarantined."""
+        """Return the key and a private copy of an intact cached object, or None. Corrupt copies are discarded."""
         for tier in self.tiers:
             for key in tier.find(fingerprint, owner, chunk_hash, group):
                 try:
