@@ -1,6 +1,6 @@
 """The interface of a storage tier for KV cache chunks.
 
-A `Source` can be read, and a `Tier` can also be written. Every implementation guarantees the following, which
+A `Source` can be read, and a `StorageTier` can also be written. Every implementation guarantees the following, which
 tests/libs/chunks/tiers/test_conformance.py checks:
 
 - Methods are blocking and thread-safe.
@@ -192,7 +192,7 @@ class Source(Protocol):
         ...
 
 
-class Tier(Source, Protocol):
+class StorageTier(Source, Protocol):
     """A `Source` that can also be written."""
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:

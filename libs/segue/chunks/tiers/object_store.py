@@ -100,7 +100,7 @@ class _Operation:
 
 
 class ObjectStoreTier:
-    """A `Tier` backed by an S3 bucket.
+    """A `StorageTier` backed by an S3 bucket.
 
     Args:
         config: The bucket and its credentials.

@@ -29,7 +29,7 @@ _WORD_BYTES = 8
 
 
 class RamTier:
-    """A `Tier` in host memory. The callbacks run on the calling thread, outside the tier's lock.
+    """A `StorageTier` in host memory. The callbacks run on the calling thread, outside the tier's lock.
 
     Args:
         cap: Capacity in bytes.

@@ -44,7 +44,7 @@ _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
 
 
 class SsdTier:
-    """A `Tier` in a local directory, whose contents survive worker restarts.
+    """A `StorageTier` in a local directory, whose contents survive worker restarts.
 
     Args:
         root: The directory. It is created if necessary.

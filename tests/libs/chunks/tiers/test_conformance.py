@@ -23,7 +23,7 @@ from segue.chunks.errors import (
     TierFullError,
     TierTimeoutError,
 )
-from segue.chunks.tiers.base import ExpectedObject, Source, Tier, Transfer
+from segue.chunks.tiers.base import ExpectedObject, Source, StorageTier, Transfer
 from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
 from segue.chunks.verification import open_verified
@@ -51,7 +51,7 @@ class Harness:
     """
 
     source: Source
-    writer: Tier
+    writer: StorageTier
     corrupt: Callable[[ObjectKey, bytes], None]
     num_rejected: Callable[[], int]
     discards: bool

@@ -34,7 +34,7 @@ from segue.continuation.keys import ObjectKey
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.settings import RestoreSettings
-from segue_worker.kv_transfer.tiers.tier_set import Candidate, ObjectRequest, is_remote
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
 
 # How often an overdue hedge checks whether the limit on hedges lets it start.
 _HEDGE_POLL_S = 0.02
@@ -80,7 +80,7 @@ class ReadPool:
         self._running: set[asyncio.Future[VerifiedObject]] = set()
 
     def submit(
-        self, candidate: Candidate, timeout_s: float, transfer: Transfer, *, is_hedge: bool
+        self, candidate: ReadCandidate, timeout_s: float, transfer: Transfer, *, is_hedge: bool
     ) -> asyncio.Future[VerifiedObject]:
         """Read and verify an object on a thread. Setting `transfer` cancels the read."""
         executor = self._local_executor
@@ -121,7 +121,7 @@ class ReadPool:
 class _Attempt:
     """A read from one source."""
 
-    candidate: Candidate
+    candidate: ReadCandidate
     transfer: Transfer
     started: float
     predicted_ms: float
@@ -131,7 +131,7 @@ class _Attempt:
 class HedgedRead:
     """The read of one object from `candidates`, which are ordered best first. Its timeout starts on creation."""
 
-    def __init__(self, pool: ReadPool, request: ObjectRequest, candidates: Iterable[Candidate]) -> None:
+    def __init__(self, pool: ReadPool, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
         self._pool = pool
         self._counts = pool.counts
         self._request = request

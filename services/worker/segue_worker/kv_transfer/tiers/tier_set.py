@@ -86,7 +86,7 @@ class ObjectRequest:
         return ExpectedObject(self.metadata, self.group, content_id, self.tokens)
 
 
-class Candidate(NamedTuple):
+class ReadCandidate(NamedTuple):
     """A source that should have an object, and the copy to ask it for."""
 
     source: Source
@@ -101,9 +101,9 @@ class TierSet:
     peers: PeerDirectory
     store: ObjectStoreTier
 
-    def candidates(self, request: ObjectRequest) -> list[Candidate]:
+    def candidates(self, request: ObjectRequest) -> list[ReadCandidate]:
         """List the sources of an object, best first."""
-        candidates: list[Candidate] = []
+        candidates: list[ReadCandidate] = []
         # The catalog may lag behind, so local tiers are searched directly. Any computation of the object is valid,
         # but copies that the catalog lists come first.
         listed = [request.s3_content_id]
@@ -111,16 +111,16 @@ class TierSet:
         for tier in self.local.tiers:
             cached = [key.content_id for key in tier.find(*request.id)]
             ordered = [content_id for content_id in dict.fromkeys(listed + cached) if content_id in cached]
-            candidates += [Candidate(tier, request.expect(content_id)) for content_id in ordered]
+            candidates += [ReadCandidate(tier, request.expect(content_id)) for content_id in ordered]
         for replica in request.replicas:
             peer = self.peers.find(replica.volume_id)
             content_id = replica.content_id or request.s3_content_id
             if peer is not None and content_id:
-                candidates.append(Candidate(peer, request.expect(content_id)))
+                candidates.append(ReadCandidate(peer, request.expect(content_id)))
         if request.s3_content_id:
-            candidates.append(Candidate(self.store, request.expect(request.s3_content_id)))
+            candidates.append(ReadCandidate(self.store, request.expect(request.s3_content_id)))
 
-        def penalized_ms(candidate: Candidate) -> float:
+        def penalized_ms(candidate: ReadCandidate) -> float:
             source = candidate.source
             return source.meter.estimate().predict_ms(request.size) * _REMOTE_PENALTY.get(source.kind, 1.0)
 

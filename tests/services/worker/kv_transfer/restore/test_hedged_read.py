@@ -13,7 +13,7 @@ from segue.chunks.tiers.base import OwnedBuffer, TierKind
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, HedgedRead, ReadPool
-from segue_worker.kv_transfer.tiers.tier_set import Candidate, ObjectRequest
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from tests.libs.chunks.samples import sample
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import corrupt
@@ -69,7 +69,7 @@ def make_pool(**overrides) -> ReadPool:
 
 
 def make_read(pool, sources) -> HedgedRead:
-    return HedgedRead(pool, REQUEST, [Candidate(source, EXPECTED) for source in sources])
+    return HedgedRead(pool, REQUEST, [ReadCandidate(source, EXPECTED) for source in sources])
 
 
 async def read_and_close(pool, sources):
