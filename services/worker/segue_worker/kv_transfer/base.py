@@ -99,6 +99,31 @@ class Restorer(Protocol):
 # --- Checkpoint ---
 
 
+class Outcome(enum.Enum):
+    """How a checkpoint ended. All but the first two mean that the chunk was dropped."""
+
+    PUBLISHED = "published"
+    ALREADY_DURABLE = "already durable"
+    EVICTED = "evicted"
+    """The engine evicted the chunk while it waited for capture."""
+    NOT_RESIDENT = "not resident"
+    """The capture found the chunk gone."""
+    FAILED = "failed"
+    """Capturing or writing raised an unexpected error."""
+    MISSING_PARENT = "missing parent"
+    """The catalog refused the chunk because its parent is not stored."""
+    REFUSED = "refused"
+    """The catalog refused the chunk for another reason."""
+    TIMED_OUT = "timed out"
+    ORPHAN = "orphan"
+    QUEUE_FULL = "queue full"
+    CLOSED = "closed"
+
+    @property
+    def durable(self) -> bool:
+        return self in (Outcome.PUBLISHED, Outcome.ALREADY_DURABLE)
+
+
 @dataclass(frozen=True, slots=True)
 class CheckpointStatus:
     """A summary of checkpointing for `Worker.Describe`.

@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 
 from segue.chunks.tiers.base import TierKind
 from segue.counters import counter, counter_by, gauge
-from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.checkpoint.queue import Outcome
+from segue_worker.kv_transfer.base import Outcome, RestoreEnd
 
 _RESTORE_OUTCOMES = ("skipped", "too_slow", *(end.name.lower() for end in RestoreEnd))
 _DURABLE_OUTCOMES = [outcome.name.lower() for outcome in Outcome if outcome.durable]

@@ -36,11 +36,11 @@ from segue.controller.catalog_facts import Chunk, Receipt
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
 from segue_worker.engines.base import CheckpointRange, KVConnector
-from segue_worker.kv_transfer.base import CheckpointStatus
+from segue_worker.kv_transfer.base import CheckpointStatus, Outcome
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
 from segue_worker.kv_transfer.checkpoint.capture import Capturer, StagedObject, max_encoded_bytes, total_bytes
 from segue_worker.kv_transfer.checkpoint.limits import Staging, UploadPacer
-from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
+from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay

@@ -30,6 +30,7 @@ from cachetools import LRUCache
 from segue.continuation.keys import ObjectKey
 from segue.controller.catalog_facts import Chunk
 from segue_worker.engines.base import CheckpointRange
+from segue_worker.kv_transfer.base import Outcome
 
 _MAX_REMEMBERED_HASHES = 32_768
 _REUSED_TIMEOUT_FACTOR = 5
@@ -52,31 +53,6 @@ class Stage(enum.Enum):
 
 _BEFORE_CAPTURE = (Stage.ENQUEUED, Stage.LOOKING_UP, Stage.AWAITING_CAPTURE)
 _RETRY_STAGE = {Stage.LOOKING_UP: Stage.ENQUEUED, Stage.PUBLISHING: Stage.UPLOADED}
-
-
-class Outcome(enum.Enum):
-    """How a checkpoint ended. All but the first two mean that the chunk was dropped."""
-
-    PUBLISHED = "published"
-    ALREADY_DURABLE = "already durable"
-    EVICTED = "evicted"
-    """The engine evicted the chunk while it waited for capture."""
-    NOT_RESIDENT = "not resident"
-    """The capture found the chunk gone."""
-    FAILED = "failed"
-    """Capturing or writing raised an unexpected error."""
-    MISSING_PARENT = "missing parent"
-    """The catalog refused the chunk because its parent is not stored."""
-    REFUSED = "refused"
-    """The catalog refused the chunk for another reason."""
-    TIMED_OUT = "timed out"
-    ORPHAN = "orphan"
-    QUEUE_FULL = "queue full"
-    CLOSED = "closed"
-
-    @property
-    def durable(self) -> bool:
-        return self in (Outcome.PUBLISHED, Outcome.ALREADY_DURABLE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from segue.controller.protocol import AssignmentId
 from segue_worker.engines.base import CheckpointRange
-from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Outcome, Settlement, Stage
+from segue_worker.kv_transfer.base import Outcome
+from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
 
 GROUPS = frozenset({"full", "windowed"})
 
