@@ -43,7 +43,7 @@ async def serve_routes(carrier: Carrier, context: Context) -> None:
 
     async def send(count: int, batch: int) -> None:
         for index, route in zip(range(1, count + 1), cycle(routes[b"read"])):
-            await route.send(PAYLOAD, TIMEOUT_S)
+            route.post(PAYLOAD)
             if index % batch == 0:
                 for stalled in routes[b"stalled"][-1:]:
                     if stalled.closed is None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+import pytest
+
 from segue.contracts.v1 import registration_pb2
 from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
 from segue.controller.protocol import Heartbeat
@@ -37,10 +39,11 @@ class HeartbeatRecorder:
         return carriers[:1] + [after for before, after in pairwise(carriers) if after != before]
 
 
-async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses() -> None:
+async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue.pool.refill.FLAP_S", 0)
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
-        async with FaultProxy(host, int(port)) as proxy, router_running(pool={"flap_s": 0}) as harness:
+        async with FaultProxy(host, int(port)) as proxy, router_running() as harness:
             recorder = HeartbeatRecorder(harness.router.monitor.registry)
             model = to_proto(worker.model)
             assert isinstance(model, registration_pb2.Model)

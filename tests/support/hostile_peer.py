@@ -14,9 +14,19 @@ from functools import partial
 import grpc
 
 from segue.contracts.v1 import tunnel_pb2
-from segue.tunnel import CarrierLostError, CloseReason, Counters, FrameKind, RouteClosedError, Tunnel, TunnelConfig
-from segue.tunnel.frames import checksum, encode_close
+from segue.tunnel import (
+    CarrierLostError,
+    CloseReason,
+    Counters,
+    FrameKind,
+    Route,
+    RouteClosedError,
+    Tunnel,
+    TunnelConfig,
+)
+from segue.tunnel.frames import checksum, decode, decode_close, encode_close
 from segue.tunnel.grpc_carrier import dial
+from tests.libs.tunnel.support.callbacks import callback_failures
 
 TIMEOUT_S = 60.0
 
@@ -40,11 +50,13 @@ async def assert_rejected(
     expected, state = read_counters(), read_state()
     for attack in rng.sample(attacks, len(attacks)):
         deadline = time.monotonic() + TIMEOUT_S
-        async with asyncio.timeout(TIMEOUT_S):
-            await attack.send()
-        expected.update(attack.counters)
-        while (read_counters() < expected or read_state() != state) and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        with callback_failures() as failures:
+            async with asyncio.timeout(TIMEOUT_S):
+                await attack.send()
+            expected.update(attack.counters)
+            while (read_counters() < expected or read_state() != state) and time.monotonic() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+        assert not failures.called, attack.name
         assert read_counters() == expected, attack.name
         assert read_state() == state, attack.name
 
@@ -55,10 +67,8 @@ def prefixed(prefix: str, counts: Mapping[str, int]) -> Counter[str]:
 
 
 def tunnel_counters(counters: Counters) -> Counter[str]:
-    """Return the tunnel layer's counts of corrupt frames, closed tunnels and handler crashes."""
-    counts = prefixed("corrupt", counters.corrupt) + prefixed("tunnel", counters.tunnels_closed)
-    counts["handler-errors"] = counters.handler_errors
-    return counts
+    """Return the tunnel layer's counts of closed tunnels."""
+    return prefixed("tunnel", counters.tunnels_closed)
 
 
 def garbage(rng: random.Random) -> bytes:
@@ -80,6 +90,10 @@ async def send_control(tunnel: Tunnel, payload: bytes) -> None:
     tunnel.try_control(payload)
 
 
+async def send_on_route(route: Route, payload: bytes) -> None:
+    route.try_send(payload)
+
+
 async def send_on_new_route(tunnel: Tunnel, payload: bytes) -> None:
     """Open a route with `payload` and wait for the service to close it."""
     route = await tunnel.open(payload)
@@ -98,8 +112,10 @@ def frame_attacks(
     flipped[-1 - rng.randrange(32)] ^= 1 << rng.randrange(8)
 
     def corrupt(name: str, reason: str, frame: bytes, valid_frames: int = 1) -> Attack:
-        send = partial(_send_frame, channel, service, frame, valid_frames)
-        return Attack(name, send, (f"corrupt/{reason}", "tunnel/corrupt", *extra_counters))
+        async def send() -> None:
+            assert f"corrupt frame ({reason})" in await _send_frame(channel, service, frame, valid_frames), name
+
+        return Attack(name, send, ("tunnel/corrupt", *extra_counters))
 
     def violation(name: str, frame: bytes) -> Attack:
         return Attack(name, partial(_send_frame, channel, service, frame, 1), ("tunnel/protocol", *extra_counters))
@@ -145,15 +161,20 @@ def _ping(seq: int) -> bytes:
     return _frame(FrameKind.PING, [(0, bytes(8))], seq)
 
 
-async def _send_frame(channel: grpc.aio.Channel, service: str, frame: bytes, valid_frames: int) -> None:
-    """Send some valid pings and then `frame` on a new tunnel, and wait for the service to close it."""
-    carrier = dial(channel, "hostile", service)
+async def _send_frame(channel: grpc.aio.Channel, service: str, frame: bytes, valid_frames: int) -> str:
+    """Send some valid pings and then `frame` on a new tunnel, and return the service's reason for closing it."""
+    carrier, limits, detail = dial(channel, "hostile", service), TunnelConfig(), ""
     try:
         with suppress(CarrierLostError):
             for seq in range(1, valid_frames + 1):
                 await carrier.write(_ping(seq))
             await carrier.write(frame)
-            while await carrier.read() is not None:
-                pass
+        while (data := await carrier.read()) is not None:
+            reply = decode(data, limits.max_frame_bytes, limits.max_items)
+            if reply.kind is FrameKind.CLOSE:
+                detail = decode_close(reply.items[0][1]).detail
+    except CarrierLostError as error:
+        return detail or str(error)
     finally:
         carrier.cancel()
+    return detail

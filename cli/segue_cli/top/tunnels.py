@@ -138,7 +138,7 @@ def _traffic(current: Sample, previous: Sample | None) -> Text:
     counters = current.pool.counters
     lines = [
         f"dials {counters.dials} ({counters.dial_failures} failed, {counters.flaps} flaps, {counters.quarantines} "
-        f"quarantines)   tunnels ended {_counts(counters.removals)}   churn {counters.churn_per_writer_hour:.2f} /h"
+        f"quarantines)   tunnels ended {_counts(counters.removals)}"
     ]
     ended, dropped = _counts(counters.route_ends), _counts(counters.dropped)
     if previous is not None and current.at_s > previous.at_s:

@@ -13,7 +13,7 @@ applies the effects that come back. The core combines these components, each of 
 - `replacement`: replacing a single writer.
 - `generation`: replacing the whole set of writers atomically.
 - `selection`: choosing the writer for a new route.
-- `readiness`: readiness, admission when there is no writer, and the shutdown stages.
+- `readiness`: readiness and the shutdown stages.
 
 `model` holds shared value types, `policy` the settings, and `telemetry` a read-only snapshot of the core.
 """

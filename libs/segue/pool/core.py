@@ -66,7 +66,7 @@ from .inventory import (
     sole_endpoints,
     sweep_draining,
 )
-from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, Target, WorkerTarget, WriterId
+from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WorkerTarget, WriterId
 from .policy import PoolPolicy, StaleMode
 from .readiness import Readiness, ReadinessGate, Shutdown, ShutdownStage
 from .refill import Dial, DialRequest, Probes, Refill
@@ -75,6 +75,10 @@ from .selection import LoadOf, WriterSelector
 
 TICK_S = 1.0
 """The default maximum time between two reconciliations."""
+REINIT_JITTER = 0.1
+"""The maximum random deviation from `reinit_interval_s`, as a fraction. It keeps routers from swapping together."""
+STALE_TTL_S = 90.0
+"""The time for which old writers fill a new generation's gaps when `stale_mode` is "ttl"."""
 
 
 class PoolCore:
@@ -116,11 +120,11 @@ class PoolCore:
         """Whether shutdown has not begun."""
         return self.shutdown.stage is ShutdownStage.RUNNING
 
-    def candidates(self, target: Target, load_of: LoadOf) -> list[WriterRecord]:
+    def candidates(self, target: WorkerTarget, load_of: LoadOf) -> list[WriterRecord]:
         """Return the writers that can carry a new route to `target`, best first."""
         if not self.running:
             return []
-        return self.selector.rank(self.inventory, target, self.policy, load_of, self._rng)
+        return self.selector.rank(self.inventory, target, load_of, self._rng)
 
     def drained(self, worker: str) -> frozenset[str]:
         """Return the worker's addresses that an operator has drained."""
@@ -155,8 +159,6 @@ class PoolCore:
 
     def _outage_endpoints(self) -> frozenset[EndpointKey]:
         """Return the endpoints to redial urgently: the only endpoint of a cell, and all of a cell without writers."""
-        if not self.policy.outage_mode:
-            return frozenset()
         counts = self.coverage().cells
         endpoints = self.endpoints.dialable()
         in_empty_cell = {endpoint.key for endpoint in endpoints if not all(counts[cell] for cell in endpoint.cells)}
@@ -203,7 +205,7 @@ class PoolCore:
                 self._on_writer_ended(event.writer, event.reason)
             case HealthChanged():
                 if (record := self.inventory.get(event.writer)) is not None:
-                    self.inventory.set_degraded(record, event.reasons, self._now)
+                    self.inventory.set_degraded(record, event.reasons)
             case Identified():
                 self._on_identified(event.writer, event.epoch)
             case DrainWorker():
@@ -233,7 +235,7 @@ class PoolCore:
             wake_times.append(self._start_dials())
             self._start_probes()
             self._propose_commit()
-            wake_times.append(self.debouncer.wake_at(self.policy))
+            wake_times.append(self.debouncer.wake_at())
         else:
             self._sweep_draining_writers()
             self._advance_shutdown()
@@ -244,9 +246,8 @@ class PoolCore:
 
     def _set_policy(self, policy: PoolPolicy) -> None:
         previous, self.policy = self.policy, policy
-        if (policy.reinit_interval_s, policy.reinit_jitter) != (previous.reinit_interval_s, previous.reinit_jitter):
+        if policy.reinit_interval_s != previous.reinit_interval_s:
             self.generations.reinit_at = None
-        self._effects.retry_binds = True  # The new policy may refuse or redirect held binds.
 
     def _notify(self, kind: NoticeKind, detail: object) -> None:
         self._effects.notices.append(Notice(kind, str(detail)))
@@ -267,11 +268,8 @@ class PoolCore:
         self.inventory.count_bound(record, -1, self._now)
         return not record.bound and record.contour is Contour.DRAINING
 
-    def _on_bind_held(self, target: Target) -> None:
-        if isinstance(target, WorkerTarget):
-            cells = cells_of(endpoint for endpoint in self.endpoints.dialable() if endpoint.worker == target.worker)
-        else:
-            cells = frozenset({target.cell})
+    def _on_bind_held(self, target: WorkerTarget) -> None:
+        cells = cells_of(endpoint for endpoint in self.endpoints.dialable() if endpoint.worker == target.worker)
         self.floors.record_demand(cells, self._now)
 
     # --- Writer transitions ---
@@ -312,7 +310,6 @@ class PoolCore:
         """Publish a new writer, and retire the writer that it replaces in the same step."""
         dial = self.refill.end(writer)
         if dial is None or not self._dial_is_current(dial):
-            self.refill.counts.stale += dial is not None
             self.replacements.release(writer)
             self._effects.refused.append(writer)
             return
@@ -368,19 +365,18 @@ class PoolCore:
             self._notify_quarantined(key)
 
     def _on_writer_ended(self, writer: WriterId, reason: EndReason) -> None:
-        record = self.inventory.remove(writer, self._now)
+        record = self.inventory.remove(writer)
         if record is None:
             return
         self.replacements.writer_removed(writer)
         key = record.key
         entry = self.endpoints.get(key)
         if entry is None:
-            self.inventory.forget_losses([key])
             return
         if record.closing is not None:
             return  # The pool closed it, which says nothing about the endpoint's health.
         if reason is EndReason.LEAVING:
-            self.refill.worker_left(key, self.policy, self._now)
+            self.refill.worker_left(key, self._now)
             if self.endpoints.mark_leaving(key):
                 self._release_endpoint(key)
         elif reason is EndReason.LOST and not entry.drained:
@@ -410,7 +406,7 @@ class PoolCore:
 
     def _accept_stable_map(self) -> None:
         was_refusing = self.debouncer.empty_since is not None
-        accepted = self.debouncer.settle(self.policy, any(record.live for record in self.inventory), self._now)
+        accepted = self.debouncer.settle(any(record.live for record in self.inventory), self._now)
         if self.debouncer.empty_since is not None and not was_refusing:
             self._notify(NoticeKind.EMPTY_MAP_REFUSED, f"revision {self.debouncer.revision_read}")
         if accepted is not None:
@@ -470,22 +466,19 @@ class PoolCore:
         for record in self.inventory.of_endpoint(key):
             self._retire(record, Transition.ENDPOINT_GONE)
         self.refill.reset(key)
-        self._rotation.forget([key])
-        self.inventory.forget_losses([key])
+        self._rotation.forget(key)
 
     # --- Floors and draining ---
 
     def _update_floors(self) -> None:
         endpoints = self.endpoints.dialable()
         busy = cells_of(record.endpoint for record in self.inventory if record.bound)
-        self.floors.update(self.policy, self.served_cells(), busy, self._now)
+        self.floors.update(self.served_cells(), busy, self._now)
         self.targets = self.floors.targets(self.policy, endpoints, sole_endpoints(endpoints), self._now)
-        if not self.policy.cell_refill:
-            return
         unreachable = {}
         for key, target in self.targets.items():
             deficit = target.count - len(self._active_writers(key))
-            if deficit > 0 and self.refill.failing(key, self.policy, self._now):
+            if deficit > 0 and self.refill.failing(key, self._now):
                 unreachable[key] = deficit
         self.floors.set_unreachable(unreachable, endpoints, self._now)
         self.targets = add_stand_ins(self.targets, endpoints, unreachable)
@@ -511,7 +504,7 @@ class PoolCore:
         required = self.served_cells()
         for endpoint in self.endpoints.dialable():
             surplus = len(self._active_writers(endpoint.key)) - self.targets[endpoint.key].count
-            if surplus <= 0 or not self.floors.past_grace(self.policy, endpoint.cells, self._now):
+            if surplus <= 0 or not self.floors.past_grace(endpoint.cells, self._now):
                 continue
             if coverage is None:
                 coverage = self.coverage()
@@ -564,7 +557,7 @@ class PoolCore:
         requests = [*self._active_generation_dials(), *self._pending_generation_dials(), *self._replacement_dials()]
         if not requests:
             return None
-        allowed, wake_at = self.refill.allowed(requests, self.policy, self._now, self._outage_endpoints())
+        allowed, wake_at = self.refill.allowed(requests, self._now, self._outage_endpoints())
         for request in allowed:
             dial = self.refill.begin(request)
             if dial.replaces is not None:
@@ -612,8 +605,8 @@ class PoolCore:
         return _interleave_by_endpoint(requests)
 
     def _replacement_dials(self) -> list[DialRequest]:
-        """Return the dials for successors of degraded or rotated writers, at most one at a time per endpoint."""
-        if not self.policy.replace_degraded_s and not self.policy.shadow_writers:
+        """Return the dials for successors of rotated writers, at most one at a time per endpoint."""
+        if not self.policy.shadow_writers:
             return []
         sole = sole_endpoints(self.endpoints.dialable())
         preparing = {self.refill.dials[successor].endpoint.key for successor, _victim in self.replacements}
@@ -637,7 +630,7 @@ class PoolCore:
             and not self.refill.of_endpoint(endpoint.key)
             and (self.refill.quarantined(endpoint.key, self._now) or not self.targets[endpoint.key].count)
         }
-        self._effects.probes.extend(unused[key] for key in self.probes.due(self.policy, unused, self._now))
+        self._effects.probes.extend(unused[key] for key in self.probes.due(unused, self._now))
 
     # --- Generations ---
 
@@ -679,7 +672,7 @@ class PoolCore:
     def _run_generation_timers(self) -> None:
         """Expire a pending generation that is too old, and request the periodic generation when it is due."""
         generations = self.generations
-        if generations.has_expired(self.policy, self._now):
+        if generations.has_expired(self._now):
             expired = generations.expire(self._now)
             self._notify(NoticeKind.PENDING_EXPIRED, f"generation {expired.key.generation}")
             self._reassign_writers(expired, successor=None)
@@ -693,7 +686,7 @@ class PoolCore:
                 self._request_generation(Trigger.PERIODIC)
 
     def _schedule_reinit(self) -> None:
-        jitter_s = self.policy.reinit_interval_s * self.policy.reinit_jitter
+        jitter_s = self.policy.reinit_interval_s * REINIT_JITTER
         self.generations.reinit_at = self._now + self.policy.reinit_interval_s + self._rng.uniform(-jitter_s, jitter_s)
 
     def _propose_commit(self) -> None:
@@ -704,12 +697,10 @@ class PoolCore:
     def _commit_generation(self, key: GenerationKey) -> None:
         """Switch all writers to the pending generation, or change nothing if it no longer qualifies."""
         # The state may have changed while the caller waited for the publication guard.
-        obstacle = self.generations.validate(key, self.debouncer.accepted, self.policy, self._now)
+        if not self.generations.is_valid(key, self.debouncer.accepted, self._now):
+            return
         pending, assessment = self.generations.pending, self.assess_pending()
-        if obstacle is CommitObstacle.NONE and assessment is not None:
-            obstacle = assessment.obstacle
-        if obstacle is not CommitObstacle.NONE or assessment is None or pending is None:
-            self.generations.refused[obstacle] += 1
+        if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
             return
         for record in self.inventory:
             if record.in_generation:
@@ -741,7 +732,7 @@ class PoolCore:
                 self._close(record, Transition.EVICTED)
         else:
             self._drain(record, Transition.LEFT_STALE)
-            until = self._now + self.policy.stale_ttl_s if self.policy.stale_mode is StaleMode.TTL else None
+            until = self._now + STALE_TTL_S if self.policy.stale_mode is StaleMode.TTL else None
             self.inventory.set_fallback(record, True, until)
 
     # --- Shutdown ---

@@ -19,6 +19,10 @@ from functools import cached_property
 from .model import Endpoint, EndpointKey, PoolBugError
 from .policy import PoolPolicy
 
+MAP_STABLE_READS = 2
+MAP_COALESCE_S = 0.2
+MAP_UNSETTLED_S = 10.0
+
 
 @dataclass(frozen=True)
 class DesiredMap:
@@ -59,9 +63,9 @@ class CandidateMap:
 class MapDebouncer:
     """Accepts a changed endpoint map once it has stopped changing.
 
-    A map is stable after `map_stable_snapshots` equal reads and `map_coalesce_s` since the first of them. A watch
-    reports only changes, so every `map_coalesce_s` of silence counts as another equal read. A map that keeps changing
-    is accepted after `map_unsettled_s`.
+    A map is stable after `MAP_STABLE_READS` equal reads and `MAP_COALESCE_S` since the first of them. A watch
+    reports only changes, so every `MAP_COALESCE_S` of silence counts as another equal read. A map that keeps changing
+    is accepted after `MAP_UNSETTLED_S`.
     """
 
     def __init__(self) -> None:
@@ -89,14 +93,14 @@ class MapDebouncer:
         if self.unsettled_since is None:
             self.unsettled_since = now
 
-    def settle(self, policy: PoolPolicy, has_writers: bool, now: float) -> DesiredMap | None:
+    def settle(self, has_writers: bool, now: float) -> DesiredMap | None:
         """Accept and return the candidate map if it is stable; otherwise return None.
 
         An empty map is refused while the pool `has_writers` (live tunnels), because they show that the source lost its
         data and the workers are still there.
         """
         candidate = self.candidate
-        if candidate is None or not self._settled(candidate, policy, now):
+        if candidate is None or not self._settled(candidate, now):
             return None
         if not candidate.map.endpoints and has_writers and self.accepted is not None:
             if self.empty_since is None:
@@ -106,28 +110,25 @@ class MapDebouncer:
         self.candidate = self.unsettled_since = self.empty_since = None
         return self.accepted
 
-    def wake_at(self, policy: PoolPolicy) -> float | None:
+    def wake_at(self) -> float | None:
         """Return when to call `settle` again if no further map is read, or None if there is no need."""
         candidate = self.candidate
         if candidate is None or self.empty_since is not None:
             return None
-        reads_needed = max(1, policy.map_stable_snapshots - candidate.reads)
-        return candidate.last_read + reads_needed * policy.map_coalesce_s
+        reads_needed = max(1, MAP_STABLE_READS - candidate.reads)
+        return candidate.last_read + reads_needed * MAP_COALESCE_S
 
-    def _settled(self, candidate: CandidateMap, policy: PoolPolicy, now: float) -> bool:
+    def _settled(self, candidate: CandidateMap, now: float) -> bool:
         if self.accepted is None or not self.accepted.endpoints:
             return True  # There are no tunnels that a premature change could disrupt.
-        if self.unsettled_since is not None and now - self.unsettled_since >= policy.map_unsettled_s:
+        if self.unsettled_since is not None and now - self.unsettled_since >= MAP_UNSETTLED_S:
             return True
         # Use the same arithmetic as `wake_at`, so that rounding cannot make the wake-up come too early.
         implied_reads = 0
-        while (
-            implied_reads < policy.map_stable_snapshots
-            and now >= candidate.last_read + (implied_reads + 1) * policy.map_coalesce_s
-        ):
+        while implied_reads < MAP_STABLE_READS and now >= candidate.last_read + (implied_reads + 1) * MAP_COALESCE_S:
             implied_reads += 1
-        window_elapsed = now >= candidate.first_read + policy.map_coalesce_s
-        return window_elapsed and candidate.reads + implied_reads >= policy.map_stable_snapshots
+        window_elapsed = now >= candidate.first_read + MAP_COALESCE_S
+        return window_elapsed and candidate.reads + implied_reads >= MAP_STABLE_READS
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from enum import Enum, StrEnum
 
 from .generation import GenerationKey
 from .inventory import Transition
-from .model import Endpoint, EndpointKey, Target, WriterId
+from .model import Endpoint, EndpointKey, WorkerTarget, WriterId
 from .policy import PoolPolicy
 from .readiness import Readiness
 from .refill import Dial
@@ -97,7 +97,7 @@ class RouteUnbound:
 class BindHeld:
     """A bind is waiting because its target has no writer. This counts as traffic for the adaptive floor."""
 
-    target: Target
+    target: WorkerTarget
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Compute the *floor*: the number of writers (tunnels) that each worker endpoint should have right now.
 
-In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `idle_writers_per_endpoint` once all of
-the endpoint's cells (a model in a zone) have had no traffic for `idle_s`, and it rises again with the next request.
-After rising, it stays up for `recovery_grace_s`, so that intermittent load does not cause reconnects.
+In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `IDLE_WRITERS` once all of
+the endpoint's cells (a model in a zone) have had no traffic for `IDLE_S`, and it rises again with the next request.
+After rising, it stays up for `RECOVERY_GRACE_S`, so that intermittent load does not cause reconnects.
 
 Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. The minimum
 takes priority over the cap. Times are the caller's monotonic seconds.
@@ -18,9 +18,13 @@ from enum import StrEnum
 from .model import Cell, Endpoint, EndpointKey
 from .policy import FloorMode, PoolPolicy
 
+IDLE_WRITERS = 1
+IDLE_S = 90.0
+RECOVERY_GRACE_S = 180.0
+
 
 class FloorReason(StrEnum):
-    """The rule that determined a floor. The values are metric labels."""
+    """The rule that determined a floor."""
 
     STATIC = "static"
     ACTIVE = "active"
@@ -55,7 +59,6 @@ class Floors:
     def __init__(self) -> None:
         self.cells: dict[Cell, CellActivity] = {}
         self._unreachable: frozenset[EndpointKey] = frozenset()
-        self.switches = 0  # How often a cell changed between idle and busy.
 
     def record_demand(self, cells: Collection[Cell], now: float) -> bool:
         """Record a request for these cells. Return True if one of them was idle."""
@@ -67,11 +70,10 @@ class Floors:
             activity.last_active = now
             if activity.idle:
                 activity.idle, activity.restored_at = False, now
-                self.switches += 1
                 restored = True
         return restored
 
-    def update(self, policy: PoolPolicy, cells: Collection[Cell], busy: Collection[Cell], now: float) -> None:
+    def update(self, cells: Collection[Cell], busy: Collection[Cell], now: float) -> None:
         """Track exactly `cells` and mark the quiet ones as idle. `busy` lists the cells with open routes."""
         for cell in [cell for cell in self.cells if cell not in cells]:
             del self.cells[cell]
@@ -79,11 +81,10 @@ class Floors:
             self.cells.setdefault(cell, CellActivity(now, now))
         self.record_demand([cell for cell in busy if cell in self.cells], now)
         for activity in self.cells.values():
-            long_idle = now - activity.last_active >= policy.idle_s
-            past_grace = now - activity.restored_at >= policy.recovery_grace_s
-            if not activity.idle and long_idle and past_grace:
+            long_idle = now - activity.last_active >= IDLE_S
+            past_grace = now - activity.restored_at >= RECOVERY_GRACE_S
+            if long_idle and past_grace:
                 activity.idle = True
-                self.switches += 1
 
     def set_unreachable(self, unreachable: Collection[EndpointKey], endpoints: Sequence[Endpoint], now: float) -> None:
         """Record the unreachable endpoints. A recovery restarts the grace period, so stand-ins stay for a while."""
@@ -94,10 +95,10 @@ class Floors:
                         self.cells[cell].restored_at = now
         self._unreachable = frozenset(unreachable)
 
-    def past_grace(self, policy: PoolPolicy, cells: Collection[Cell], now: float) -> bool:
+    def past_grace(self, cells: Collection[Cell], now: float) -> bool:
         """Return whether all of these cells are past their grace period, so that surplus writers may drain."""
         activities = [self.cells[cell] for cell in cells if cell in self.cells]
-        return all(now - activity.restored_at >= policy.recovery_grace_s for activity in activities)
+        return all(now - activity.restored_at >= RECOVERY_GRACE_S for activity in activities)
 
     def targets(
         self, policy: PoolPolicy, endpoints: Sequence[Endpoint], sole: Collection[EndpointKey], now: float
@@ -119,8 +120,8 @@ class Floors:
             return FloorTarget(policy.writers_per_endpoint, FloorReason.STATIC)
         activities = [self.cells[cell] for cell in endpoint.cells if cell in self.cells]
         if activities and all(activity.idle for activity in activities):
-            return FloorTarget(policy.idle_writers_per_endpoint, FloorReason.IDLE)
-        busy = any(now - activity.last_active < policy.idle_s for activity in activities)
+            return FloorTarget(IDLE_WRITERS, FloorReason.IDLE)
+        busy = any(now - activity.last_active < IDLE_S for activity in activities)
         return FloorTarget(policy.writers_per_endpoint, FloorReason.ACTIVE if busy else FloorReason.GRACE)
 
 
@@ -175,7 +176,7 @@ def _apply_cap(
 ) -> dict[EndpointKey, FloorTarget]:
     """Fit the floors under the cap: grant each cell its minimum, then one writer per endpoint in each round."""
     cap = policy.cap
-    if cap is None or sum(target.count for target in requested.values()) <= cap:
+    if sum(target.count for target in requested.values()) <= cap:
         return requested
     granted: Counter[EndpointKey] = Counter()
     for members in _endpoints_by_cell(endpoints).values():

@@ -13,7 +13,6 @@ family. `PoolCore` applies the commit to the writers. Times are the caller's mon
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -22,6 +21,8 @@ from .endpoints import DesiredMap
 from .inventory import Coverage, WriterRecord, count_coverage, groups_of
 from .model import CellFamily, Endpoint, EndpointKey, PoolBugError
 from .policy import PoolPolicy, StaleMode
+
+PENDING_TTL_S = 1800.0
 
 
 class Trigger(StrEnum):
@@ -71,9 +72,6 @@ class CommitObstacle(StrEnum):
     """The reason why a generation cannot be committed now."""
 
     NONE = ""
-    NOT_PENDING = "not-pending"  # The generation was dropped or superseded.
-    MAP_CHANGED = "map-changed"
-    EXPIRED = "expired"
     EMPTY_MAP = "empty-map"  # The map is empty although writers are still serving.
     RATIO = "ratio"  # Coverage is below `min_fresh_ratio`.
     MISSING = "missing"  # Coverage is incomplete and `stale_mode` is "never".
@@ -103,10 +101,6 @@ class Generations:
         self.pending: PendingGeneration | None = None
         # The groups that the last commit left to fallback writers and that still have no Active writer.
         self.missing_at_commit: frozenset[CellFamily] = frozenset()
-        self.commits: Counter[Trigger] = Counter()
-        self.refused: Counter[CommitObstacle] = Counter()
-        self.expired = 0
-        self.superseded = 0
         self.reinit_at: float | None = None  # When the next periodic generation is due.
         self._last_number = 0
 
@@ -143,7 +137,6 @@ class Generations:
             now,
             previous.requested_at if previous is not None else now,
         )
-        self.superseded += previous is not None
         return previous
 
     def expire(self, now: float) -> PendingGeneration:
@@ -154,7 +147,6 @@ class Generations:
         previous = self.drop()
         if previous is None:
             raise PoolBugError("there is no pending generation to expire")
-        self.expired += 1
         if previous.triggers - {Trigger.PERIODIC}:
             self._last_number += 1
             self.pending = replace(previous, key=replace(previous.key, generation=self._last_number), created_at=now)
@@ -165,19 +157,17 @@ class Generations:
         previous, self.pending = self.pending, None
         return previous
 
-    def has_expired(self, policy: PoolPolicy, now: float) -> bool:
-        """Return whether the pending generation is older than `pending_ttl_s`."""
-        return self.pending is not None and now - self.pending.created_at >= policy.pending_ttl_s
+    def has_expired(self, now: float) -> bool:
+        """Return whether the pending generation is older than `PENDING_TTL_S`."""
+        return self.pending is not None and now - self.pending.created_at >= PENDING_TTL_S
 
-    def validate(
-        self, key: GenerationKey, accepted: DesiredMap | None, policy: PoolPolicy, now: float
-    ) -> CommitObstacle:
-        """Check that `key` still identifies the unexpired pending generation and the accepted map."""
+    def is_valid(self, key: GenerationKey, accepted: DesiredMap | None, now: float) -> bool:
+        """Return whether `key` still identifies the unexpired pending generation and the accepted map."""
         if self.pending is None or self.pending.key != key:
-            return CommitObstacle.NOT_PENDING
+            return False
         if accepted is None or (accepted.hash, accepted.revision) != (key.map_hash, key.revision):
-            return CommitObstacle.MAP_CHANGED
-        return CommitObstacle.EXPIRED if self.has_expired(policy, now) else CommitObstacle.NONE
+            return False
+        return not self.has_expired(now)
 
     def commit(self, missing: frozenset[CellFamily]) -> None:
         """Make the pending generation active. `missing` lists the groups that it does not cover."""
@@ -186,7 +176,6 @@ class Generations:
             raise PoolBugError("there is no pending generation to commit")
         self.active, self.committed = pending.key.generation, pending.map
         self.pending, self.missing_at_commit = None, missing
-        self.commits.update(pending.triggers)
 
     def check(self, accepted: DesiredMap | None) -> None:
         """Raise PoolBugError if the pending generation's number or map is inconsistent."""

@@ -36,7 +36,7 @@ class Contour(Enum):
 
 
 class Transition(Enum):
-    """The reason for a change of contour. The values are metric labels."""
+    """The reason for a change of contour."""
 
     COMMITTED = "committed"  # The writer's generation is the active one.
     LACKED_COVERAGE = "lacked-coverage"  # Its cell or endpoint needs it before its generation is committed.
@@ -103,7 +103,6 @@ class WriterRecord:
     bound: int = 0  # The number of open routes.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
-    degraded_since: float | None = None
     closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
     fallback: bool = False  # Whether this draining writer accepts routes that no Active writer can take.
     stale_until: float | None = None  # When the fallback role expires; None if it lasts until it is replaced.
@@ -136,26 +135,14 @@ class WriterRecord:
         return self.closing is None and (self.contour is Contour.ACTIVE or self.fallback)
 
 
-@dataclass(slots=True)
-class Churn:
-    """Cumulative counts of writers added and removed."""
-
-    connects: int = 0
-    reconnects: int = 0  # Connects to an endpoint that had lost a writer.
-    removals: dict[Transition, int] = field(default_factory=dict)
-    writer_seconds: float = 0.0  # The total lifetime of all removed writers.
-
-
 class Inventory:
-    """All writer records, indexed by endpoint, worker and cell. Iteration is in order of publication."""
+    """All writer records, indexed by endpoint and by worker. Iteration is in order of publication."""
 
     def __init__(self) -> None:
         self._writers: dict[WriterId, WriterRecord] = {}
         self._endpoints: dict[EndpointKey, dict[WriterId, WriterRecord]] = {}
         self._workers: dict[str, dict[WriterId, WriterRecord]] = {}
-        self._cells: dict[Cell, dict[WriterId, WriterRecord]] = {}
-        self._lost: set[EndpointKey] = set()
-        self.churn = Churn()
+        self.removals: Counter[Transition] = Counter()
         self.version = 0  # Incremented by every change that invalidates the selector's cached candidates.
 
     def __len__(self) -> int:
@@ -179,10 +166,6 @@ class Inventory:
         """Return the writers to any address of a worker."""
         return tuple(self._workers.get(worker, {}).values())
 
-    def of_cell(self, cell: Cell) -> tuple[WriterRecord, ...]:
-        """Return the writers to any endpoint of a cell."""
-        return tuple(self._cells.get(cell, {}).values())
-
     def bound(self) -> int:
         """Return the number of open routes on all writers."""
         return sum(record.bound for record in self._writers.values())
@@ -194,10 +177,6 @@ class Inventory:
         record.contour, record.since, record.idle_since = Contour.WARM, now, now
         self._writers[record.writer] = record
         self._index(record)
-        self.churn.connects += 1
-        if record.key in self._lost:
-            self._lost.discard(record.key)
-            self.churn.reconnects += 1
         self.version += 1
 
     def transition(self, record: WriterRecord, transition: Transition, now: float) -> None:
@@ -215,7 +194,7 @@ class Inventory:
         record.closing, record.fallback = transition, False
         self.version += 1
 
-    def remove(self, writer: WriterId, now: float) -> WriterRecord | None:
+    def remove(self, writer: WriterId) -> WriterRecord | None:
         """Remove and return the record of a writer whose tunnel ended, or return None if it is unknown."""
         record = self._writers.pop(writer, None)
         if record is None:
@@ -223,10 +202,7 @@ class Inventory:
         transition = record.closing or Transition.LOST
         next_contour(record.contour, transition)
         self._unindex(record)
-        self.churn.removals[transition] = self.churn.removals.get(transition, 0) + 1
-        self.churn.writer_seconds += now - record.opened_at
-        if record.closing is None:
-            self._lost.add(record.key)
+        self.removals[transition] += 1
         self.version += 1
         return record
 
@@ -240,10 +216,9 @@ class Inventory:
         elif record.idle_since is None:
             record.idle_since = now
 
-    def set_degraded(self, record: WriterRecord, reasons: frozenset[str], now: float) -> None:
+    def set_degraded(self, record: WriterRecord, reasons: frozenset[str]) -> None:
         """Record the health that the writer's tunnel reports."""
         if record.degraded != reasons:
-            record.degraded_since = None if not reasons else record.degraded_since or now
             record.degraded = reasons
             self.version += 1
 
@@ -261,16 +236,9 @@ class Inventory:
         self.version += 1
 
     def update_endpoint(self, endpoint: Endpoint) -> None:
-        """Reindex an endpoint's writers after its cells or epoch changed in the map."""
+        """Update an endpoint's writers after its cells or epoch changed in the map."""
         for record in self.of_endpoint(endpoint.key):
-            self._unindex(record)
             record.endpoint = endpoint
-            self._index(record)
-        self.version += 1
-
-    def forget_losses(self, keys: Iterable[EndpointKey]) -> None:
-        """Stop tracking reconnects for endpoints that were removed."""
-        self._lost.difference_update(keys)
 
     def check(self) -> None:
         """Raise PoolBugError if the indexes and the records disagree."""
@@ -282,9 +250,6 @@ class Inventory:
                 raise PoolBugError(f"writer {record.writer} is listed under another endpoint")
             if self._workers[record.key.worker].get(record.writer) is not record:
                 raise PoolBugError(f"writer {record.writer} is not listed under its worker")
-            for cell in record.endpoint.cells:
-                if self._cells[cell].get(record.writer) is not record:
-                    raise PoolBugError(f"writer {record.writer} is not listed under cell {cell}")
             if record.fallback and record.contour is not Contour.DRAINING:
                 raise PoolBugError(f"writer {record.writer} is a fallback, but {record.contour.value}")
             if record.contour is Contour.WARM and record.bound:
@@ -293,14 +258,10 @@ class Inventory:
     def _index(self, record: WriterRecord) -> None:
         self._endpoints.setdefault(record.key, {})[record.writer] = record
         self._workers.setdefault(record.key.worker, {})[record.writer] = record
-        for cell in record.endpoint.cells:
-            self._cells.setdefault(cell, {})[record.writer] = record
 
     def _unindex(self, record: WriterRecord) -> None:
         _remove_from_index(self._endpoints, record.key, record.writer)
         _remove_from_index(self._workers, record.key.worker, record.writer)
-        for cell in record.endpoint.cells:
-            _remove_from_index(self._cells, cell, record.writer)
 
 
 def _remove_from_index(index: dict[K, dict[WriterId, WriterRecord]], key: K, writer: WriterId) -> None:

@@ -86,15 +86,5 @@ class WorkerTarget:
     epoch: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class CellTarget:
-    """A request for a route to any worker of a cell."""
-
-    cell: Cell
-
-
-Target = WorkerTarget | CellTarget
-
-
 class PoolBugError(Exception):
     """An internal invariant of the pool is violated. This is always a bug, never a network or worker failure."""

@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -29,7 +28,6 @@ from segue.tunnel import (
     EXPECTED_ENDS,
     Carrier,
     ChannelFullError,
-    ChannelLimits,
     Closed,
     CloseReason,
     Handlers,
@@ -70,48 +68,21 @@ from .events import (
     WriterEnded,
 )
 from .generation import GenerationKey
-from .model import CellTarget, Endpoint, PoolBugError, Target, WriterId
+from .model import Endpoint, PoolBugError, WorkerTarget, WriterId
 from .policy import PoolPolicy
-from .readiness import Direct, Hold, Readiness, Refusal, Refuse, admit_without_coverage
+from .readiness import Readiness
 from .refill import Dial
 from .telemetry import PoolSnapshot, take_snapshot
+
+CONNECT_TIMEOUT_S = 3.0  # From the start of a dial to the first frame.
 
 _LOG = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close gracefully.
 _LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
 
 
-class PoolError(Exception):
-    """Base class of the errors that the pool raises from `bind`."""
-
-
-class NoCoverageError(PoolError):
-    """No tunnel to the target is available, and the policy allows no further waiting."""
-
-    def __init__(self, target: Target, reason: Refusal, readiness: Readiness, waited_s: float) -> None:
-        super().__init__(
-            f"no tunnel to {_describe_target(target)} ({reason.value}, waited {waited_s:.1f} s;"
-            f" the pool is {readiness}): offer it to another worker, or try again later"
-        )
-        self.target, self.reason, self.readiness, self.waited_s = target, reason, readiness, waited_s
-
-
-class PoolClosingError(NoCoverageError):
+class PoolClosingError(Exception):
     """The pool is shutting down and opens no new routes."""
-
-
-class GoDirectError(PoolError):
-    """No tunnel to the target is available, and the policy tells the caller to use a dedicated RPC."""
-
-    def __init__(self, target: Target) -> None:
-        super().__init__(f"no tunnel to {_describe_target(target)}: the pool policy requires a direct call")
-        self.target = target
-
-
-def _describe_target(target: Target) -> str:
-    if isinstance(target, CellTarget):
-        return f"any worker of cell {target.cell}"
-    return f"worker {target.worker}" + (f" at epoch {target.epoch}" if target.epoch else "")
 
 
 Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
@@ -148,7 +119,6 @@ class Hooks:
     Attributes:
         merge: Combines two adjacent payloads of a congested route.
         on_control: Receives control messages, such as heartbeats. Those sent before publication are dropped.
-        on_route_dropped: Receives the id of a route that was dropped because of congestion.
         on_writer_up: Called when a tunnel is published.
         on_writer_lost: Called when a published tunnel ends.
         on_notice: Receives messages for the operator.
@@ -158,7 +128,6 @@ class Hooks:
 
     merge: Merge = never_merge
     on_control: Callable[[Tunnel, bytes], None] | None = None
-    on_route_dropped: Callable[[int, CloseReason], None] | None = None
     on_writer_up: Callable[[Writer], None] | None = None
     on_writer_lost: Callable[[Writer, WriterLoss], None] | None = None
     on_notice: Callable[[Notice], None] | None = None
@@ -222,7 +191,7 @@ class TunnelPool:
         connect: Opens the stream for a new tunnel.
         hooks: The owner's callbacks.
         policy: The initial settings.
-        config: Tunnel settings that the policy does not override.
+        config: The limits and timeouts of each tunnel.
         clock: Returns monotonic seconds, for the pool and its tunnels.
         rng: The source of jitter and of random tunnel selection.
     """
@@ -238,19 +207,17 @@ class TunnelPool:
         clock: Callable[[], float] = time.monotonic,
         rng: random.Random | None = None,
     ) -> None:
-        policy = _with_detected_cores(policy or PoolPolicy())
+        policy = policy or PoolPolicy()
         self._registry = registry
         self._hooks = hooks or Hooks()
-        self._base_config = config or TunnelConfig()
         self._clock = clock
         self._core = PoolCore(policy, rng or random.Random(), clock())  # noqa: S311 - not used for secrets
-        self._config = _tunnel_config(policy, self._base_config)
+        self._config = config or TunnelConfig()
         self._guard = PublicationGuard(registry.binding_lock)
         self._connect = connect
         self._handlers = Handlers(
             merge=self._hooks.merge,
             on_control=self._on_control,
-            on_route_dropped=self._hooks.on_route_dropped,
             on_tunnel_lost=self._on_tunnel_lost,
         )
         self._writers: dict[WriterId, Writer] = {}
@@ -290,49 +257,32 @@ class TunnelPool:
         """Give the pool the complete endpoint map. Call this whenever the map is read."""
         self._feed(MapRead(tuple(endpoints), revision))
 
-    async def bind(
-        self,
-        target: Target,
-        first_payload: bytes,
-        on_closed: OnClosed | None = None,
-        *,
-        wait_s: float = float("inf"),
-    ) -> Route:
+    async def bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
         """Open a route to `target` and queue its first payload. No route exists if this raises.
 
+        If the worker has no tunnel, this waits until it has one. The caller limits the wait by cancelling it.
+
         Args:
-            target: The worker or cell to reach.
+            target: The worker to reach.
             first_payload: The message that opens the route.
             on_closed: Called exactly once when the route ends.
-            wait_s: Maximum wait for a tunnel. The policy's `no_coverage_wait_s` also applies.
 
         Raises:
-            NoCoverageError: If no tunnel became available (PoolClosingError during shutdown).
-            GoDirectError: If there is no tunnel and the policy asks for a direct call.
+            PoolClosingError: If the pool is shutting down.
             ChannelFullError: If the send queue of every eligible tunnel is full.
             PayloadTooLargeError: If the payload does not fit in a frame.
             TooManyRoutesError: If `max_connections` routes are open.
         """
-        started = self._clock()
         while True:
             async with self._registry.binding_lock:
                 route = self._try_bind(target, first_payload, on_closed)
             if route is not None:
                 return route
-            waited = self._clock() - started
-            admission = admit_without_coverage(self.policy, self.readiness, self._held, waited)
-            match admission:
-                case Direct():
-                    raise GoDirectError(target)
-                case Refuse(reason):
-                    kind = PoolClosingError if reason is Refusal.CLOSING else NoCoverageError
-                    raise kind(target, reason, self._core.readiness, waited)
-                case Hold() if waited >= wait_s:
-                    raise NoCoverageError(target, Refusal.NO_COVERAGE, self._core.readiness, waited)
-                case Hold(max_wait_s):
-                    await self._hold(target, min(max_wait_s, wait_s - waited))
+            if not self._core.running:
+                raise PoolClosingError(f"no route to worker {target.worker}: the pool is shutting down")
+            await self._hold(target)
 
-    def can_bind(self, target: Target) -> bool:
+    def can_bind(self, target: WorkerTarget) -> bool:
         """Return whether a tunnel to the target is available now."""
         return bool(self._core.candidates(target, self._load_of))
 
@@ -355,12 +305,8 @@ class TunnelPool:
         self._feed(SwapGeneration())
 
     def set_policy(self, policy: PoolPolicy) -> None:
-        """Apply new settings to the pool and its live tunnels without interrupting open routes."""
-        policy = _with_detected_cores(policy)
-        self._config = _tunnel_config(policy, self._base_config)
+        """Apply new settings without interrupting open routes."""
         self._registry.max_connections = policy.max_connections
-        for writer in self._writers.values():
-            writer.tunnel.reconfigure(self._config)
         self._feed(SetPolicy(policy))
 
     @property
@@ -383,17 +329,8 @@ class TunnelPool:
             usage.permits,
             self._held,
             dict(counters.routes_closed),
-            {
-                "no_route": counters.no_route,
-                "channel_closed": counters.channel_closed,
-                "channel_full": counters.channel_full,
-                "too_many_routes": counters.too_many_routes,
-            },
+            dict(counters.dropped),
         )
-
-    def writers(self) -> tuple[Writer, ...]:
-        """Return all published tunnels that have not ended."""
-        return tuple(self._writers.values())
 
     async def wait_ready(self, timeout_s: float) -> bool:
         """Wait until the pool is ready. Return False on timeout."""
@@ -457,12 +394,11 @@ class TunnelPool:
     @asynccontextmanager
     async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
         """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
-        timeout_s = self.policy.connect_timeout_s
-        async with asyncio.timeout(timeout_s) as deadline, self._connect(endpoint) as carrier:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline, self._connect(endpoint) as carrier:
             tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
             running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
             try:
-                await tunnel.ready(timeout_s)
+                await tunnel.ready(CONNECT_TIMEOUT_S)
                 deadline.reschedule(None)
                 yield tunnel
                 await running
@@ -481,7 +417,7 @@ class TunnelPool:
         if dial.writer in effects.refused:
             del self._writers[dial.writer], self._by_tunnel[tunnel.tunnel_id]
         elif self._hooks.on_writer_up is not None:
-            run_callback(self._registry.counters, self._hooks.on_writer_up, writer)
+            run_callback(self._hooks.on_writer_up, writer)
         self._apply(effects)
         return dial.writer not in effects.refused
 
@@ -520,12 +456,11 @@ class TunnelPool:
             self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
         if effects.commit is not None and (self._commit_task is None or self._commit_task.done()):
             self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
-        counters = self._registry.counters
         if hooks.on_notice is not None:
             for notice in effects.notices:
-                run_callback(counters, hooks.on_notice, notice)
+                run_callback(hooks.on_notice, notice)
         if effects.readiness is not None and hooks.on_readiness is not None:
-            run_callback(counters, hooks.on_readiness, effects.readiness)
+            run_callback(hooks.on_readiness, effects.readiness)
         if effects.retry_binds or effects.readiness is not None:
             self._state_changed.set()
             self._state_changed = asyncio.Event()
@@ -540,7 +475,7 @@ class TunnelPool:
 
     # --- Binding and callbacks ---
 
-    def _try_bind(self, target: Target, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
+    def _try_bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
         """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
         full: ChannelFullError | None = None
         for record in self._core.candidates(target, self._load_of):
@@ -552,7 +487,6 @@ class TunnelPool:
                 continue
             except TunnelClosedError:
                 continue  # The tunnel is closing, and the core has not been notified yet.
-            self._core.selector.record_choice(target, writer.writer)
             self._feed(RouteBound(writer.writer))
             return route
         if full is not None:
@@ -571,15 +505,12 @@ class TunnelPool:
 
         return on_route_closed
 
-    async def _hold(self, target: Target, wait_s: float) -> None:
+    async def _hold(self, target: WorkerTarget) -> None:
         state_changed = self._state_changed
         self._held += 1
         try:
             self._feed(BindHeld(target))
-            async with asyncio.timeout(wait_s):
-                await state_changed.wait()
-        except TimeoutError:
-            return
+            await state_changed.wait()
         finally:
             self._held -= 1
 
@@ -596,7 +527,7 @@ class TunnelPool:
         superseded = record is not None and record.superseded
         self._feed(WriterEnded(writer.writer, _end_reason(closed)))
         if self._hooks.on_writer_lost is not None:
-            run_callback(self._registry.counters, self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
+            run_callback(self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
 
     def _set_timer(self, wake_at: float) -> None:
         if self._timer is not None:
@@ -626,26 +557,3 @@ def _end_reason(closed: Closed) -> EndReason:
     if closed.reason is CloseReason.IDLE:
         return EndReason.IDLE
     return EndReason.LEAVING if closed.reason in _LEAVING else EndReason.LOST
-
-
-def _tunnel_config(policy: PoolPolicy, base: TunnelConfig) -> TunnelConfig:
-    """Apply the policy's per-tunnel settings to `base`. High watermarks are three quarters of the limits."""
-    return replace(
-        base,
-        ping_interval_s=policy.keepalive_s,
-        ping_jitter_s=policy.keepalive_jitter_s,
-        route=ChannelLimits(
-            max_items=policy.route_items,
-            max_bytes=policy.route_bytes,
-            high_items=policy.route_items * 3 // 4,
-            high_bytes=policy.route_bytes * 3 // 4,
-            congested_s=policy.route_congested_s,
-        ),
-        health=replace(
-            base.health, ping_multiple=policy.degraded_ping_multiple, good_to_clear=policy.degraded_clear_pings
-        ),
-    )
-
-
-def _with_detected_cores(policy: PoolPolicy) -> PoolPolicy:
-    return policy if policy.cores else policy.updated(cores=len(os.sched_getaffinity(0)))

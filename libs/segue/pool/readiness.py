@@ -1,8 +1,8 @@
-"""Decide whether the tunnel pool accepts traffic: readiness, admission without a tunnel, and shutdown.
+"""Decide whether the tunnel pool accepts traffic: readiness and shutdown.
 
-The pool is ready once every required cell (a model in a zone) has `survivability_min` writers (tunnels). It does not
+The pool is ready once every cell (a model in a zone) has `survivability_min` writers (tunnels). It does not
 wait for the full target count. With `serve_partial`, it is also ready while only some cells are covered, except during
-the first `partial_after_s` of startup. Times are the caller's monotonic seconds.
+the first `PARTIAL_AFTER_S` of startup. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from enum import Enum, StrEnum
 
 from .inventory import Coverage
 from .model import Cell, PoolBugError
-from .policy import NoCoverage, PoolPolicy
+from .policy import PoolPolicy
+
+PARTIAL_AFTER_S = 10.0
 
 
 class ReadinessState(StrEnum):
@@ -23,14 +25,14 @@ class ReadinessState(StrEnum):
     EMPTY_MAP = "empty-map"  # The map lists no endpoint.
     STARTING = "starting"  # The pool is connecting and has never been ready.
     READY = "ready"
-    DEGRADED = "degraded"  # The pool is ready, but some required cells are below their minimum.
+    DEGRADED = "degraded"  # The pool is ready, but some cells are below their minimum.
     LOST = "lost"  # The pool was ready and has lost too many writers.
     CLOSING = "closing"
 
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """The pool's state, and the required cells that are below their minimum number of writers."""
+    """The pool's state, and the cells that are below their minimum number of writers."""
 
     state: ReadinessState
     missing: tuple[Cell, ...] = ()
@@ -39,9 +41,6 @@ class Readiness:
     def ready(self) -> bool:
         """Whether the pool should receive traffic."""
         return self.state in (ReadinessState.READY, ReadinessState.DEGRADED)
-
-    def __str__(self) -> str:
-        return f"{self.state.value} (without a tunnel: {', '.join(self.missing)})" if self.missing else self.state.value
 
 
 class ReadinessGate:
@@ -70,8 +69,7 @@ class ReadinessGate:
     ) -> Readiness:
         if self.current.state is ReadinessState.CLOSING:
             return self.current
-        required = sorted(policy.required_cells or cells)
-        missing = tuple(cell for cell in required if coverage.cells[cell] < policy.survivability_min)
+        missing = tuple(cell for cell in sorted(cells) if coverage.cells[cell] < policy.survivability_min)
         if not has_map:
             return Readiness(ReadinessState.NO_MAP, missing)
         if not cells and not sum(coverage.endpoints.values()):
@@ -81,58 +79,10 @@ class ReadinessGate:
         if not missing:
             return Readiness(ReadinessState.READY)
         served = any(coverage.cells.values())
-        waiting_for_all = not self.ever_ready and now - self.map_since < policy.partial_after_s
+        waiting_for_all = not self.ever_ready and now - self.map_since < PARTIAL_AFTER_S
         if policy.serve_partial and served and not waiting_for_all:
             return Readiness(ReadinessState.DEGRADED, missing)
         return Readiness(ReadinessState.LOST if self.ever_ready else ReadinessState.STARTING, missing)
-
-
-class Refusal(StrEnum):
-    """The reason for refusing to open a route."""
-
-    NO_COVERAGE = "no-coverage"
-    TOO_MANY_HELD = "too-many-held"
-    CLOSING = "closing"
-
-
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """The caller should wait up to `wait_s` for a writer."""
-
-    wait_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class Direct:
-    """The caller should bypass the pool with a dedicated RPC."""
-
-
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    """The caller should fail the request."""
-
-    reason: Refusal
-
-
-Admission = Hold | Direct | Refuse
-
-
-def admit_without_coverage(policy: PoolPolicy, readiness: Readiness, held: int, waited_s: float) -> Admission:
-    """Decide how to handle a request for which no writer is available.
-
-    `held` is the number of other requests that are waiting, and `waited_s` is how long this one has waited.
-    """
-    if readiness.state is ReadinessState.CLOSING:
-        return Refuse(Refusal.CLOSING)
-    if policy.no_coverage is NoCoverage.DIRECT:
-        return Direct()
-    if policy.no_coverage is NoCoverage.FAIL:
-        return Refuse(Refusal.NO_COVERAGE)
-    if waited_s >= policy.no_coverage_wait_s:
-        return Refuse(Refusal.NO_COVERAGE)
-    if held >= policy.hold_max:
-        return Refuse(Refusal.TOO_MANY_HELD)
-    return Hold(policy.no_coverage_wait_s - waited_s)
 
 
 class ShutdownStage(Enum):

@@ -20,17 +20,28 @@ from segue.backoff import Backoff
 from .model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
 from .policy import PoolPolicy
 
+FAST_RETRIES = 16  # Failed dials that are retried within `FAST_RETRY_S` before backoff starts.
+FAST_RETRY_S = 0.2
+RECONNECT_MIN_S = 0.5
+RECONNECT_MAX_S = 30.0
+OUTAGE_RECONNECT_MAX_S = 2.0
+DIALS_PER_CELL = 8
+FLAP_S = 20.0  # A tunnel that breaks before this age counts as a flap.
+QUARANTINE_FLAPS = 2
+QUARANTINE_FAILURES = 24
+PROBE_INTERVAL_S = 60.0
 
-def redial_delay_s(policy: PoolPolicy, failures: int, outage: bool, rng: RandomSource) -> float:
+
+def redial_delay_s(failures: int, outage: bool, rng: RandomSource) -> float:
     """Return the delay before the next dial after `failures` consecutive failures (at least 1).
 
     Full jitter keeps routers that lost the same worker from reconnecting simultaneously.
     """
-    if failures <= policy.fast_retries:
-        return rng.uniform(0.0, policy.fast_retry_s)
-    ceiling = min(policy.reconnect_max_s, policy.outage_reconnect_max_s) if outage else policy.reconnect_max_s
-    backoff = Backoff(policy.reconnect_min_s, ceiling, jitter=1.0)
-    return backoff.delay_s(failures - policy.fast_retries, rng.uniform(0.0, 1.0))
+    if failures <= FAST_RETRIES:
+        return rng.uniform(0.0, FAST_RETRY_S)
+    ceiling = OUTAGE_RECONNECT_MAX_S if outage else RECONNECT_MAX_S
+    backoff = Backoff(RECONNECT_MIN_S, ceiling, jitter=1.0)
+    return backoff.delay_s(failures - FAST_RETRIES, rng.uniform(0.0, 1.0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +81,6 @@ class RefillCounts:
 
     dials: int = 0
     failures: int = 0
-    stale: int = 0  # Dials that connected after their generation or endpoint was removed.
     flaps: int = 0
     quarantines: int = 0
 
@@ -115,8 +125,8 @@ class Refill:
         history = self._history(key)
         history.failures += 1
         history.failed_at = now
-        history.next_at = now + redial_delay_s(policy, history.failures, outage, rng)
-        if outage or history.failures < policy.quarantine_failures:
+        history.next_at = now + redial_delay_s(history.failures, outage, rng)
+        if outage or history.failures < QUARANTINE_FAILURES:
             return False
         return self._quarantine(history, policy, now)
 
@@ -129,8 +139,8 @@ class Refill:
         """
         history = self._history(key)
         history.failed_at = now
-        history.next_at = max(history.next_at, now + rng.uniform(0.0, policy.fast_retry_s))
-        if now - opened_at >= policy.flap_s:
+        history.next_at = max(history.next_at, now + rng.uniform(0.0, FAST_RETRY_S))
+        if now - opened_at >= FLAP_S:
             history.flaps = 0
             return False
         if opened_at < history.last_flap:
@@ -139,17 +149,15 @@ class Refill:
         history.flaps += 1
         history.last_flap = now
         if outage:
-            history.next_at = max(
-                history.next_at, now + redial_delay_s(policy, policy.fast_retries + history.flaps, True, rng)
-            )
+            history.next_at = max(history.next_at, now + redial_delay_s(FAST_RETRIES + history.flaps, True, rng))
             return False
-        return history.flaps >= policy.flap_limit and self._quarantine(history, policy, now)
+        return history.flaps >= QUARANTINE_FLAPS and self._quarantine(history, policy, now)
 
-    def worker_left(self, key: EndpointKey, policy: PoolPolicy, now: float) -> None:
+    def worker_left(self, key: EndpointKey, now: float) -> None:
         """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
         history = self._history(key)
         history.failed_at = now
-        history.next_at = max(history.next_at, now + policy.reconnect_min_s)
+        history.next_at = max(history.next_at, now + RECONNECT_MIN_S)
 
     def reset(self, key: EndpointKey) -> None:
         """Forget the endpoint's failures, for example after a worker restart or a successful probe."""
@@ -160,18 +168,18 @@ class Refill:
         history = self._histories.get(key)
         return history is not None and history.quarantined_until is not None and now < history.quarantined_until
 
-    def failing(self, key: EndpointKey, policy: PoolPolicy, now: float) -> bool:
+    def failing(self, key: EndpointKey, now: float) -> bool:
         """Return whether the endpoint has used up its fast retries or is quarantined."""
         history = self._histories.get(key)
-        return history is not None and (history.failures > policy.fast_retries or self.quarantined(key, now))
+        return history is not None and (history.failures > FAST_RETRIES or self.quarantined(key, now))
 
-    def blocked_until(self, key: EndpointKey, outage: PoolPolicy | None = None) -> float:
-        """Return the earliest time of the next dial. Pass the policy as `outage` for an endpoint in outage mode."""
+    def blocked_until(self, key: EndpointKey, outage: bool) -> float:
+        """Return the earliest time of the next dial. An endpoint in `outage` mode ignores its quarantine."""
         history = self._histories.get(key)
         if history is None:
             return float("-inf")
-        if outage is not None:
-            return min(history.next_at, history.failed_at + outage.outage_reconnect_max_s)
+        if outage:
+            return min(history.next_at, history.failed_at + OUTAGE_RECONNECT_MAX_S)
         return max(history.next_at, history.quarantined_until or float("-inf"))
 
     def failures(self, key: EndpointKey) -> int:
@@ -184,11 +192,11 @@ class Refill:
         return list(self._by_endpoint.get(key, {}).values())
 
     def allowed(
-        self, requests: Sequence[DialRequest], policy: PoolPolicy, now: float, outage: Collection[EndpointKey] = ()
+        self, requests: Sequence[DialRequest], now: float, outage: Collection[EndpointKey] = ()
     ) -> tuple[list[DialRequest], float | None]:
         """Apply backoff and concurrency limits to dial requests.
 
-        A cell has at most `dials_per_cell` dials in flight, and an endpoint whose last dial failed has at most one.
+        A cell has at most `DIALS_PER_CELL` dials in flight, and an endpoint whose last dial failed has at most one.
         `outage` lists the endpoints that are currently in outage mode.
 
         Returns:
@@ -200,11 +208,11 @@ class Refill:
         wake_at: float | None = None
         for request in requests:
             key, cells = request.endpoint.key, request.endpoint.cells
-            until = self.blocked_until(key, policy if key in outage else None)
+            until = self.blocked_until(key, key in outage)
             if now < until:
                 wake_at = until if wake_at is None else min(wake_at, until)
                 continue
-            if any(per_cell[cell] >= policy.dials_per_cell for cell in cells):
+            if any(per_cell[cell] >= DIALS_PER_CELL for cell in cells):
                 continue
             if in_flight[key] and self.failures(key):
                 continue
@@ -240,10 +248,9 @@ class Probes:
 
     def __init__(self) -> None:
         self.in_flight: set[EndpointKey] = set()
-        self.completed = 0
         self._last_probe_at: dict[EndpointKey, float] = {}
 
-    def due(self, policy: PoolPolicy, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
+    def due(self, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
         """Return the unused endpoints to probe now, and mark their probes as in flight.
 
         The first probe is due one interval after an endpoint becomes unused.
@@ -251,12 +258,10 @@ class Probes:
         unused = list(unused)
         for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
             del self._last_probe_at[key]
-        if not policy.probes:
-            return []
         due = []
         for key in unused:
             since = self._last_probe_at.setdefault(key, now)
-            if now - since >= policy.probe_interval_s and key not in self.in_flight:
+            if now - since >= PROBE_INTERVAL_S and key not in self.in_flight:
                 self._last_probe_at[key] = now
                 self.in_flight.add(key)
                 due.append(key)
@@ -264,6 +269,4 @@ class Probes:
 
     def ended(self, key: EndpointKey) -> None:
         """Record that a probe has finished."""
-        if key in self.in_flight:
-            self.in_flight.discard(key)
-            self.completed += 1
+        self.in_flight.discard(key)

@@ -12,14 +12,15 @@ the two. If the dial fails or is cancelled, the victim returns to Open.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from enum import Enum
 
 from .inventory import WriterRecord
 from .model import EndpointKey, PoolBugError, WriterId
 from .policy import PoolPolicy
+
+SHADOW_ROTATION_S = 900.0
 
 
 class ReplacementPhase(Enum):
@@ -30,20 +31,10 @@ class ReplacementPhase(Enum):
     RETIRING = "retiring"
 
 
-@dataclass(slots=True)
-class ReplacementCounts:
-    """Cumulative counts of replacements that were started, completed and rolled back."""
-
-    prepared: int = 0
-    committed: int = 0
-    restored: int = 0
-
-
 class Replacements:
     """Tracks the replacement phase of every writer."""
 
     def __init__(self) -> None:
-        self.counts = ReplacementCounts()
         self._phases: dict[WriterId, ReplacementPhase] = {}
         self._successors: dict[WriterId, WriterId] = {}  # Maps each successor being dialed to its victim.
 
@@ -61,7 +52,6 @@ class Replacements:
             raise PoolBugError(f"writer {victim} is {self.phase(victim).value} and cannot be reserved again")
         self._phases[victim] = ReplacementPhase.PREPARING
         self._successors[successor] = victim
-        self.counts.prepared += 1
 
     def commit(self, successor: WriterId) -> WriterId | None:
         """Move the successor's victim to Retiring and return it, or return None if there is no reservation."""
@@ -69,7 +59,6 @@ class Replacements:
         if victim is None:
             return None
         self._phases[victim] = ReplacementPhase.RETIRING
-        self.counts.committed += 1
         return victim
 
     def release(self, successor: WriterId) -> None:
@@ -77,7 +66,6 @@ class Replacements:
         victim = self._successors.pop(successor, None)
         if victim is not None:
             del self._phases[victim]
-            self.counts.restored += 1
 
     @contextmanager
     def reservation(self, successor: WriterId) -> Iterator[None]:
@@ -105,7 +93,7 @@ class Replacements:
 
 
 class Rotation:
-    """Chooses working writers for replacement. Both of its rules are off by default."""
+    """Replaces one writer at a time on endpoints with spare (shadow) writers, which tests that dials still work."""
 
     def __init__(self) -> None:
         self._last_rotated_at: dict[EndpointKey, float] = {}
@@ -115,8 +103,7 @@ class Rotation:
     ) -> WriterRecord | None:
         """Return the endpoint's writer to replace now, if any.
 
-        A writer that has been degraded for `replace_degraded_s` comes first. Otherwise, an endpoint with spare (shadow)
-        writers replaces its oldest idle writer every `shadow_rotation_s`.
+        An endpoint with spare writers replaces its oldest idle writer every `SHADOW_ROTATION_S`.
 
         Args:
             policy: The current policy.
@@ -125,18 +112,10 @@ class Rotation:
             sole: Whether it is the only endpoint of a cell. Only such endpoints have spares.
             now: The current time, in monotonic seconds.
         """
-        if policy.replace_degraded_s:
-            degraded = [
-                record
-                for record in candidates
-                if record.degraded_since is not None and now - record.degraded_since >= policy.replace_degraded_s
-            ]
-            if degraded:
-                return min(degraded, key=lambda record: (record.degraded_since, record.writer))
-        if not sole or not policy.shadow_writers or not policy.shadow_rotation_s:
+        if not sole or not policy.shadow_writers:
             self._last_rotated_at.pop(key, None)
             return None
-        if now - self._last_rotated_at.setdefault(key, now) < policy.shadow_rotation_s:
+        if now - self._last_rotated_at.setdefault(key, now) < SHADOW_ROTATION_S:
             return None
         idle = [record for record in candidates if not record.bound]
         return min(idle, key=lambda record: (record.opened_at, record.writer)) if len(candidates) > 1 and idle else None
@@ -146,7 +125,6 @@ class Rotation:
         if key in self._last_rotated_at:
             self._last_rotated_at[key] = now
 
-    def forget(self, keys: Collection[EndpointKey]) -> None:
-        """Drop the state of endpoints that were removed."""
-        for key in keys:
-            self._last_rotated_at.pop(key, None)
+    def forget(self, key: EndpointKey) -> None:
+        """Drop the state of an endpoint that was removed."""
+        self._last_rotated_at.pop(key, None)

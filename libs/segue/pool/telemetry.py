@@ -95,7 +95,6 @@ class PoolSnapshot:
     """The whole pool at one moment. Event counts are cumulative since the pool was created."""
 
     readiness: Readiness
-    stage: str
     generation: int
     map: MapView
     pending: PendingView | None
@@ -104,31 +103,16 @@ class PoolSnapshot:
     missing_groups: tuple[CellFamily, ...]  # Groups without a writer that accepts routes.
     writers: tuple[WriterView, ...]
     endpoints: tuple[EndpointView, ...]
-    by_contour: Mapping[Contour, int]
-    by_cell: Mapping[Cell, int]  # Counts only writers that accept routes, as does `by_family`.
-    by_family: Mapping[Family, int]
+    by_cell: Mapping[Cell, int]  # Counts only writers that accept routes.
     orphan_warm: int  # Warm writers that belong to neither the active nor the pending generation.
     preparing: int  # Writers whose replacement is being dialed.
     retiring: int  # Writers that drain because they were replaced.
     bound: int  # Open routes.
-    idle: int  # Active writers without routes.
-    degraded: Mapping[str, int]
     dials: int
     dial_failures: int
-    dials_stale: int
     flaps: int
     quarantines: int
-    quarantined: int
-    probes: int
-    connects: int
-    reconnects: int
     removals: Mapping[Transition, int]
-    churn_per_writer_hour: float  # Reconnects plus removals per hour of writer lifetime.
-    floor_switches: int
-    commits: Mapping[str, int]
-    commits_refused: Mapping[CommitObstacle, int]
-    pendings_expired: int
-    pendings_superseded: int
 
 
 def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
@@ -138,12 +122,9 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
     serving = core.coverage()
     current = generations.current
     phases = Counter(core.replacements.phases().values())
-    churn = inventory.churn
-    writer_seconds = churn.writer_seconds + sum(view.age_s for view in writers)
     groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
     return PoolSnapshot(
         readiness=core.readiness,
-        stage=core.shutdown.stage.value,
         generation=generations.active,
         map=_map_view(core, now),
         pending=_pending_view(core, now),
@@ -152,33 +133,16 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
         missing_groups=tuple(sorted(group for group in groups if not serving.groups[group])),
         writers=writers,
         endpoints=_endpoint_views(core, now),
-        by_contour=Counter(view.contour for view in writers),
         by_cell=+serving.cells,
-        by_family=Counter(record.endpoint.family for record in inventory if record.serving),
         orphan_warm=sum(r.contour is Contour.WARM and r.generation not in current for r in inventory),
         preparing=phases[ReplacementPhase.PREPARING],
         retiring=phases[ReplacementPhase.RETIRING],
         bound=inventory.bound(),
-        idle=sum(record.active and not record.bound for record in inventory),
-        degraded=Counter(reason for record in inventory for reason in record.degraded),
         dials=refill.counts.dials,
         dial_failures=refill.counts.failures,
-        dials_stale=refill.counts.stale,
         flaps=refill.counts.flaps,
         quarantines=refill.counts.quarantines,
-        quarantined=sum(refill.quarantined(entry.endpoint.key, now) for entry in core.endpoints),
-        probes=core.probes.completed,
-        connects=churn.connects,
-        reconnects=churn.reconnects,
-        removals=dict(churn.removals),
-        churn_per_writer_hour=3600 * (churn.reconnects + sum(churn.removals.values())) / writer_seconds
-        if writer_seconds
-        else 0.0,
-        floor_switches=core.floors.switches,
-        commits={trigger.value: count for trigger, count in generations.commits.items()},
-        commits_refused=dict(generations.refused),
-        pendings_expired=generations.expired,
-        pendings_superseded=generations.superseded,
+        removals=dict(inventory.removals),
     )
 
 

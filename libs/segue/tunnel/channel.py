@@ -42,7 +42,7 @@ _STORED = PutResult.STORED
 class Channel:
     """A bounded queue of payloads. `size` is their total bytes, and times are the caller's monotonic seconds."""
 
-    __slots__ = ("_compacted", "_limits", "_max_payload", "_merge", "_queue", "congested_since", "merged", "size")
+    __slots__ = ("_compacted", "_limits", "_max_payload", "_merge", "_queue", "congested_since", "size")
 
     def __init__(self, limits: ChannelLimits, merge: Merge, max_payload: int) -> None:
         self._limits = limits
@@ -53,8 +53,6 @@ class Channel:
         self._compacted = False
         self.size = 0
         self.congested_since: float | None = None
-        # The number of payloads that were merged into a neighbour.
-        self.merged = 0
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -136,13 +134,12 @@ class Channel:
             return False
         self._queue[-1] = merged
         self.size += len(merged) - len(last)
-        self.merged += 1
         return True
 
     def _compact(self) -> None:
         """Merge adjacent pairs in one pass. Each pass can halve the queue, so passes stay rare under pressure."""
         old, self._queue = self._queue, deque()
-        before = self.merged
+        before = len(old)
         while len(old) > 1:
             first, second = old.popleft(), old[0]
             merged = self._merge_pair(first, second)
@@ -152,9 +149,8 @@ class Channel:
                 old.popleft()
                 self._queue.append(merged)
                 self.size += len(merged) - len(first) - len(second)
-                self.merged += 1
         self._queue.extend(old)
-        self._compacted = self.merged == before
+        self._compacted = len(self._queue) == before
 
     def _update_congestion(self) -> None:
         self._compacted = False

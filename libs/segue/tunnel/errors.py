@@ -63,7 +63,7 @@ class TunnelError(Exception):
 class CorruptFrameError(TunnelError):
     """A received frame is damaged or out of sequence. The tunnel closes without delivering any of it.
 
-    `reason` is a metric label: undecodable, kind, checksum, gap, replay or shape.
+    `reason` is one of undecodable, kind, checksum, gap, replay or shape.
     """
 
     def __init__(self, reason: str, detail: str) -> None:

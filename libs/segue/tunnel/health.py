@@ -13,7 +13,7 @@ from .config import HealthLimits
 
 
 class Degraded(enum.StrEnum):
-    """The reason why a tunnel is degraded. The values are metric labels."""
+    """The reason why a tunnel is degraded."""
 
     PING_SLOW = "ping_slow"
     CHANNEL_FULL = "channel_full"
@@ -23,7 +23,7 @@ class Degraded(enum.StrEnum):
 class Health:
     """The health of one tunnel, updated by the tunnel's tasks."""
 
-    __slots__ = ("_good_pings", "_limits", "_nonce", "_samples", "_sent_at", "last_rtt", "reasons")
+    __slots__ = ("_good_pings", "_limits", "_nonce", "_samples", "_sent_at", "reasons")
 
     def __init__(self, limits: HealthLimits) -> None:
         self._limits = limits
@@ -31,22 +31,7 @@ class Health:
         self._nonce: bytes | None = None
         self._sent_at = 0.0
         self._good_pings = 0
-        self.last_rtt: float | None = None
         self.reasons: set[Degraded] = set()
-
-    def reconfigure(self, limits: HealthLimits) -> None:
-        """Replace the thresholds."""
-        self._limits = limits
-
-    @property
-    def degraded(self) -> bool:
-        """Whether the tunnel is degraded for any reason."""
-        return bool(self.reasons)
-
-    @property
-    def median_rtt(self) -> float | None:
-        """The median round-trip time of recent pings in seconds, or None before the first pong."""
-        return median(self._samples) if self._samples else None
 
     @property
     def awaiting_pong(self) -> bool:
@@ -66,7 +51,6 @@ class Health:
         rtt = now - self._sent_at
         slow = self._is_slow(rtt)
         self._samples.append(rtt)
-        self.last_rtt = rtt
         if slow:
             self.mark(Degraded.PING_SLOW)
         else:
@@ -75,13 +59,10 @@ class Health:
                 self.reasons.clear()
         return True
 
-    def mark(self, reason: Degraded) -> bool:
-        """Mark the tunnel as degraded. Return True if the reason is new."""
+    def mark(self, reason: Degraded) -> None:
+        """Mark the tunnel as degraded."""
         self._good_pings = 0
-        if reason in self.reasons:
-            return False
         self.reasons.add(reason)
-        return True
 
     def check(self, now: float, write_started: float | None) -> bool:
         """Check for a blocked write and an overdue pong. Return False if the peer is lost.

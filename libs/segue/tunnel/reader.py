@@ -88,12 +88,6 @@ class Reader:
         self.tombstones = Tombstones(config.tombstones)
         self.on_first_frame: Callable[[], None] | None = None
 
-    def reconfigure(self, config: TunnelConfig) -> None:
-        """Apply new limits."""
-        self._config = config
-        self.sequence.ack_every = config.ack_every
-        self.tombstones.limit = config.tombstones
-
     async def run(self) -> Closed:
         """Read frames until the peer ends the tunnel, and return the reason.
 
@@ -102,18 +96,15 @@ class Reader:
             ProtocolError: If the peer violates a limit or sends an invalid acknowledgement.
             CarrierLostError: If the stream breaks.
         """
-        read, counters = self._carrier.read, self._counters
+        read, config = self._carrier.read, self._config
         while True:
             data = await read()
-            config = self._config
             if data is None:
                 return Closed(CloseReason.PEER_LOST, "the stream ended without a close")
             frame = decode(data, config.max_frame_bytes, config.max_items)
             self.sequence.accept(frame.seq)
             now = self._tunnel.now()
             self._entry.last_activity = now
-            counters.frames_received += 1
-            counters.bytes_received += len(data)
             if self.on_first_frame is not None:
                 self.on_first_frame()
                 self.on_first_frame = None
@@ -132,7 +123,6 @@ class Reader:
 
     def _on_data(self, frame: Frame, now: float) -> None:
         lookup = self._entry.routes.get
-        self._counters.items_received += len(frame.items)
         for conn_id, payload in frame.items:
             route = lookup(conn_id)
             if route is not None:
@@ -149,17 +139,16 @@ class Reader:
     def _on_unbound(self, conn_id: int, payload: bytes) -> None:
         tombstone = self.tombstones.get(conn_id)
         if tombstone is CloseReason.CHANNEL_CLOSED:
-            self._counters.channel_closed += 1
+            self._counters.dropped["channel_closed"] += 1
         elif tombstone is not None:
-            self._counters.no_route += 1
+            self._counters.dropped["no_route"] += 1
         elif not self._tunnel.accept(conn_id, payload):
-            self._counters.no_route += 1
+            self._counters.dropped["no_route"] += 1
             self.refuse(conn_id, CloseReason.NO_ROUTE, "unknown route")
 
     def refuse(self, conn_id: int, reason: CloseReason, detail: str) -> None:
         """Reply to a payload without a route with a close, unless too many closes are already queued."""
         if self._writer.waiting_closes >= self._config.tombstones + len(self._entry.routes):
-            self._counters.refusals_suppressed += 1
             return
         self.tombstones.add(conn_id, CloseReason.NO_ROUTE)
         self._writer.send_close(conn_id, encode_close(reason, detail))

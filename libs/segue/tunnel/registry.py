@@ -31,12 +31,11 @@ _CLEANUP_BATCH = 256
 class TunnelEntry:
     """The open routes of one tunnel by conn_id. Ids are unique per dialing process, so two tunnels may share one."""
 
-    __slots__ = ("idle_since", "last_activity", "opened_at", "routes", "tunnel_id")
+    __slots__ = ("idle_since", "last_activity", "routes", "tunnel_id")
 
     def __init__(self, tunnel_id: int, now: float) -> None:
         self.tunnel_id = tunnel_id
         self.routes: dict[int, Route] = {}
-        self.opened_at = now
         # In monotonic seconds: the last received frame, and the end of the last route (None while one is open).
         self.last_activity = now
         self.idle_since: float | None = now
@@ -127,7 +126,7 @@ class Registry:
             raise RuntimeError("the registry is not entered: use it as an async context manager")
         limit = self.max_connections
         if limit and (self._routes >= limit or self._permits >= limit + self.cleanup_headroom):
-            self.counters.too_many_routes += 1
+            self.counters.dropped["too_many_routes"] += 1
             raise TooManyRoutesError(limit)
         self._permits += 1
         self._idle.clear()
@@ -144,7 +143,6 @@ class Registry:
         entry.routes[route.conn_id] = route
         entry.idle_since = None
         self._routes += 1
-        self.counters.routes_opened += 1
 
     def drop(self, entry: TunnelEntry, route: Route, closed: Closed, keep_inbound: bool, now: float) -> bool:
         """End a route and queue its cleanup. Return False if it had already ended.
@@ -158,7 +156,6 @@ class Registry:
             if not entry.routes:
                 entry.idle_since = now
         self.counters.routes_closed[closed.reason.label] += 1
-        self.counters.merged += route.inbound.merged + route.outbound.merged
         self._cleanups.append((route, closed))
         self._wake.set()
         return True
@@ -185,7 +182,7 @@ class Registry:
     def _clean_route(self, route: Route, closed: Closed) -> None:
         self.bindings.pop((route.tunnel_id, route.conn_id), None)
         if route.on_closed is not None:
-            run_callback(self.counters, route.on_closed, route, closed)
+            run_callback(route.on_closed, route, closed)
         route.permit.release()
 
     def _return_permit(self) -> None:
@@ -194,12 +191,11 @@ class Registry:
             self._idle.set()
 
 
-def run_callback(counters: Counters, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> bool:
-    """Call an application callback. If it raises, log and count the error and return False."""
+def run_callback(function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> bool:
+    """Call an application callback. If it raises, log the error and return False."""
     try:
         function(*args, **kwargs)
     except Exception:
-        counters.handler_errors += 1
         _LOG.exception("a tunnel callback failed: %r", function)
         return False
     return True

@@ -1,25 +1,23 @@
 """A route: the bidirectional stream of payloads for one request on a tunnel.
 
-A route has one consumer. It is either a task (`receive` or `async for`) or a callback (`listen`), which is cheaper when
-many routes each get small payloads. The three send methods differ in how they handle a full send queue:
+A route has one consumer. It is either a task (`receive`) or a callback (`listen`), which is cheaper when
+many routes each get small payloads. The two send methods differ in how they handle a full send queue:
 
 - `try_send` raises, so that the caller can use another tunnel.
-- `send` waits, with a timeout.
 - `post` buffers and merges on the route, and drops the route if that buffer overflows. Token streams use it.
 
-Payloads that arrived before the peer closed the route, or before the tunnel was lost, can still be read. `async for`
-ends normally only for the reason DONE, so a truncated stream never looks complete.
+Payloads that arrived before the peer closed the route, or before the tunnel was lost, can still be read. The reason
+for the close follows them, and only DONE means that the stream is complete.
 """
 
 import asyncio
 from collections.abc import Callable
-from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 
 from .channel import Channel, Merge, PutResult
 from .config import ChannelLimits
 from .errors import ChannelFullError, Closed, CloseReason, RouteClosedError, TunnelClosedError
-from .writer import Receipt, Writer
+from .writer import Writer
 
 OnClosed = Callable[["Route", Closed], None]
 # Receives the buffered payloads, oldest first. A final call with an empty list signals the end of the route.
@@ -63,7 +61,6 @@ class Route:
     """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
     __slots__ = (
-        "_first_receipt",
         "_listener",
         "_listener_scheduled",
         "_owner",
@@ -84,7 +81,6 @@ class Route:
         self._waiter: asyncio.Future[None] | None = None
         self._listener: Listener | None = None
         self._listener_scheduled = False
-        self._first_receipt = Receipt()
         self.inbound = Channel(limits, merge, max_payload)
         self.outbound = Channel(limits, merge, max_payload)
         self.permit = permit
@@ -98,11 +94,6 @@ class Route:
         """The id of the tunnel that carries this route. It never changes."""
         return self._owner.tunnel_id
 
-    @property
-    def first_delivered(self) -> bool:
-        """Whether the peer acknowledged the payload that opened this route."""
-        return self._owner.writer.delivered(self._first_receipt)
-
     def try_send(self, payload: bytes) -> None:
         """Queue a payload without waiting. Raises ChannelFullError, PayloadTooLargeError or RouteClosedError."""
         if self.closed is not None:
@@ -111,17 +102,6 @@ class Route:
             self._owner.writer.try_send(self.conn_id, payload)
         except TunnelClosedError as error:
             raise RouteClosedError(self.conn_id, error.closed) from None
-
-    def send_first(self, payload: bytes) -> None:
-        """Queue the opening payload and track its delivery. Called only by the tunnel."""
-        self._owner.writer.try_send(self.conn_id, payload, self._first_receipt)
-
-    async def send(self, payload: bytes, timeout_s: float) -> None:
-        """Queue a payload, waiting for room. Raises TimeoutError, PayloadTooLargeError or RouteClosedError."""
-        try:
-            self.try_send(payload)
-        except ChannelFullError:
-            await self._send_later(payload, timeout_s)
 
     def post(self, payload: bytes) -> None:
         """Queue a payload, or buffer it on this route if the tunnel's send queue is full.
@@ -190,25 +170,6 @@ class Route:
         if self.closed is None:
             self._owner.end_route(self, Closed(reason, detail))
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> bytes:
-        try:
-            return await self.receive()
-        except RouteClosedError as error:
-            if error.closed.reason is CloseReason.DONE:
-                raise StopAsyncIteration from None
-            raise
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close(CloseReason.DONE if error is None else CloseReason.CANCELLED)
-
     def deliver(self, payload: bytes, now: float) -> PutResult:
         """Buffer a received payload without waiting. Called only by the tunnel's reader."""
         put = self.inbound.put(payload, now)
@@ -227,15 +188,6 @@ class Route:
         self.outbound.clear()
         self._wake()
         return True
-
-    async def _send_later(self, payload: bytes, timeout_s: float) -> None:
-        async with asyncio.timeout(timeout_s):
-            while True:
-                await self._owner.writer.wait_space()
-                try:
-                    return self.try_send(payload)
-                except ChannelFullError:
-                    continue
 
     def _wake(self) -> None:
         waiter, self._waiter = self._waiter, None

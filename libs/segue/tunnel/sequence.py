@@ -22,20 +22,6 @@ class SendWindow:
         self.acked = 0
         self.unacked_bytes = 0
 
-    def resize(self, max_frames: int, max_bytes: int) -> None:
-        """Change the limits. Frames that were already sent are not affected."""
-        self._max_frames, self._max_bytes = max_frames, max_bytes
-
-    @property
-    def unacked_frames(self) -> int:
-        """The number of data and close frames that the peer has not acknowledged."""
-        return len(self._unacked)
-
-    @property
-    def last_sent(self) -> int:
-        """The last sequence number that was allocated, or 0."""
-        return self._next_seq - 1
-
     def has_room(self) -> bool:
         """Return whether another data or close frame may be sent. That frame may exceed the byte limit."""
         return len(self._unacked) < self._max_frames and self.unacked_bytes < self._max_bytes
@@ -64,12 +50,11 @@ class SendWindow:
 class ReceiveSequence:
     """Checks that incoming frames are consecutive and decides when to acknowledge them."""
 
-    __slots__ = ("ack_every", "acked", "last", "unacked")
+    __slots__ = ("ack_every", "last", "unacked")
 
     def __init__(self, ack_every: int) -> None:
         self.ack_every = ack_every
         self.last = 0
-        self.acked = 0
         # The number of data and close frames received since the last acknowledgement.
         self.unacked = 0
 
@@ -88,5 +73,4 @@ class ReceiveSequence:
     def take_ack(self) -> int:
         """Return the number to acknowledge, and reset the count of unacknowledged frames."""
         self.unacked = 0
-        self.acked = self.last
         return self.last

@@ -56,14 +56,12 @@ class Handlers:
         merge: Combines two adjacent payloads of a congested route.
         accept: Receives each new route and its first payload on the accepting end. None refuses all routes.
         on_control: Receives messages that belong to no route, such as heartbeats.
-        on_route_dropped: Receives the id of a route that this end dropped for congestion, before its `on_closed`.
         on_tunnel_lost: Called exactly once when the tunnel ends, for any reason.
     """
 
     merge: Merge = never_merge
     accept: Callable[[Route, bytes], None] | None = None
     on_control: Callable[["Tunnel", bytes], None] = _ignore_control
-    on_route_dropped: Callable[[int, CloseReason], None] | None = None
     on_tunnel_lost: Callable[["Tunnel", Closed], None] | None = None
 
 
@@ -152,7 +150,7 @@ class Tunnel:
             raise TunnelClosedError(self._closed or Closed(CloseReason.PEER_LOST, "the tunnel is not running"))
         route = self._new_route(self._registry.next_conn_id())
         try:
-            route.send_first(first_payload)
+            self.writer.try_send(route.conn_id, first_payload)
             self._registry.bind(self.entry, route)
         except BaseException:
             route.permit.release()
@@ -168,30 +166,12 @@ class Tunnel:
         """Start closing the tunnel. Queued payloads are sent first unless `reason` is a failure. Idempotent."""
         self._end(Closed(reason, detail))
 
-    def reconfigure(self, config: TunnelConfig) -> None:
-        """Apply new settings. Open routes keep their buffer limits.
-
-        Raises:
-            ValueError: If the frame limits differ, because both ends must agree on them.
-        """
-        before = self.config
-        if (config.max_frame_bytes, config.max_items) != (before.max_frame_bytes, before.max_items):
-            raise ValueError(
-                f"cannot change the frame limits of a live tunnel from {before.max_frame_bytes} bytes and"
-                f" {before.max_items} items to {config.max_frame_bytes} and {config.max_items}: open a new tunnel"
-            )
-        self.config = config
-        self.health.reconfigure(config.health)
-        self.writer.reconfigure(config)
-        self._reader.reconfigure(config)
-
     async def run(self) -> Closed:
         """Run the tunnel, once, and return how it ended. After an early `close`, this only sends the reason."""
         if self._running:
             raise RuntimeError("a tunnel runs once")
         self._running = True
         self._registry.attach(self.entry)
-        self._counters.tunnels_opened += 1
         try:
             async with asyncio.TaskGroup() as group:
                 name = f"tunnel-{self.tunnel_id}"
@@ -225,13 +205,13 @@ class Tunnel:
             self._reader.refuse(conn_id, CloseReason.RESOURCE_EXHAUSTED, str(error))
             return True
         self._registry.bind(self.entry, route)
-        if not run_callback(self._counters, handler, route, payload):
+        if not run_callback(handler, route, payload):
             self.end_route(route, Closed(CloseReason.CANCELLED, "the accept handler failed"))
         return True
 
     def control(self, payload: bytes) -> None:
         """Pass a control message to the application."""
-        run_callback(self._counters, self._handlers.on_control, self, payload)
+        run_callback(self._handlers.on_control, self, payload)
 
     def end_route(self, route: Route, closed: Closed) -> None:
         """End a route, and notify the peer unless the peer closed it. Idempotent."""
@@ -243,9 +223,6 @@ class Tunnel:
             self.writer.send_close(route.conn_id, encode_close(closed.reason, closed.detail), route)
         self._reader.tombstones.add(route.conn_id, CloseReason.CHANNEL_CLOSED)
         self._registry.drop(self.entry, route, closed, closed.by_peer, self.now())
-        dropped = self._handlers.on_route_dropped
-        if closed.reason is CloseReason.RESOURCE_EXHAUSTED and not closed.by_peer and dropped is not None:
-            run_callback(self._counters, dropped, route.conn_id, closed.reason)
 
     def schedule_listener(self, route: Route) -> None:
         """Run the route's listener in the next event loop iteration, in one batch with those of other routes."""
@@ -265,7 +242,7 @@ class Tunnel:
     def _run_listeners(self) -> None:
         routes, self._routes_to_notify = self._routes_to_notify, []
         for route in routes:
-            if not run_callback(self._counters, route.run_listener):
+            if not run_callback(route.run_listener):
                 route.stop_listening()
                 self.end_route(route, Closed(CloseReason.CANCELLED, "the listener failed"))
 
@@ -294,7 +271,6 @@ class Tunnel:
         try:
             self._end(await self._reader.run())
         except CorruptFrameError as error:
-            self._counters.corrupt[error.reason] += 1
             self._end(Closed(CloseReason.CORRUPT, str(error)))
         except ProtocolError as error:
             self._end(Closed(CloseReason.PROTOCOL, str(error)))
@@ -313,25 +289,18 @@ class Tunnel:
 
     async def _monitor(self) -> None:
         """Periodically check the tunnel's health, drop congested routes and send pings."""
+        config, limits = self.config, self.config.health
+        tick = max(
+            0.01,
+            min(
+                limits.stall_s / 2, limits.pong_timeout_s / 4, config.route.congested_s / 2, config.ping_interval_s / 4
+            ),
+        )
         now = next_ping = self.now()
         while True:
-            config, limits = self.config, self.config.health
-            tick = max(
-                0.01,
-                min(
-                    limits.stall_s / 2,
-                    limits.pong_timeout_s / 4,
-                    config.route.congested_s / 2,
-                    config.ping_interval_s / 4,
-                ),
-            )
-            next_ping = min(next_ping, now + config.ping_interval_s + config.ping_jitter_s)
-            before = set(self.health.reasons)
             if not self.health.check(now, self.writer.write_started):
                 self._end(Closed(CloseReason.PEER_LOST, f"no pong within {limits.pong_timeout_s} s"))
                 return
-            for reason in self.health.reasons - before:
-                self._counters.degraded[reason] += 1
             self._drop_congested_routes(now)
             if now >= next_ping and not self.health.awaiting_pong:
                 nonce = encode_u64(self._random.getrandbits(64))
@@ -383,5 +352,5 @@ class Tunnel:
         self._registry.detach(self.entry, closed, self.now())
         self._counters.tunnels_closed[closed.reason.label] += 1
         if self._handlers.on_tunnel_lost is not None:
-            run_callback(self._counters, self._handlers.on_tunnel_lost, self, closed)
+            run_callback(self._handlers.on_tunnel_lost, self, closed)
         return closed

@@ -35,15 +35,6 @@ class Backlogged(Protocol):
     outbound: Channel
 
 
-class Receipt:
-    """Tracks the delivery of one payload. `seq` is the number of its frame, or 0 while it is queued."""
-
-    __slots__ = ("seq",)
-
-    def __init__(self) -> None:
-        self.seq = 0
-
-
 class Writer:
     """Batches the outgoing messages of one tunnel into frames and writes them to the carrier."""
 
@@ -58,15 +49,11 @@ class Writer:
         self._clock = clock
         # The future that `run` awaits while there is nothing to send.
         self._idle: asyncio.Future[None] | None = None
-        self._space = asyncio.Event()
-        self._space.set()
         self._data: deque[Item] = deque()
         self._data_bytes = 0
         # Running totals of payloads. A close is sent once all payloads enqueued before it are dequeued.
         self._enqueued = 0
         self._dequeued = 0
-        # Pending receipts, each with the position of its payload.
-        self._receipts: deque[tuple[int, Receipt]] = deque()
         self._closes: deque[tuple[int, int, bytes]] = deque()  # (position, conn_id, payload)
         self._backlog: dict[Backlogged, None] = {}  # Used as an ordered set.
         self._pongs: deque[bytes] = deque()
@@ -79,28 +66,12 @@ class Writer:
         # The start time of the write in progress, or None.
         self.write_started: float | None = None
 
-    def reconfigure(self, config: TunnelConfig) -> None:
-        """Apply new limits. Queued payloads are kept."""
-        self._config = config
-        self._max_payload = payload_limit(config.max_frame_bytes)
-        self.window.resize(config.window_frames, config.window_bytes)
-        self._wake()
-
     @property
     def waiting_items(self) -> int:
         """The number of payloads in the command channel."""
         return len(self._data)
 
-    @property
-    def waiting_bytes(self) -> int:
-        """The total size of the payloads in the command channel."""
-        return self._data_bytes
-
-    def delivered(self, receipt: Receipt) -> bool:
-        """Return whether the peer has acknowledged the receipt's payload."""
-        return 0 < receipt.seq <= self.window.acked
-
-    def try_send(self, conn_id: int, payload: bytes, receipt: Receipt | None = None) -> None:
+    def try_send(self, conn_id: int, payload: bytes) -> None:
         """Enqueue a payload. Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError."""
         config, data, size = self._config, self._data, len(payload)
         if size > self._max_payload:
@@ -108,26 +79,15 @@ class Writer:
         if self._ending is not None:
             raise TunnelClosedError(self._ending)
         if self._backlog or len(data) >= config.command_items or self._data_bytes + size > config.command_bytes:
-            self._counters.channel_full += 1
-            self._space.clear()
-            if self._health.mark(Degraded.CHANNEL_FULL):
-                self._counters.degraded[Degraded.CHANNEL_FULL] += 1
+            self._counters.dropped["channel_full"] += 1
+            self._health.mark(Degraded.CHANNEL_FULL)
             raise ChannelFullError(len(data), self._data_bytes)
         # `_append` is inlined because this runs for every payload.
         data.append((conn_id, payload))
         self._data_bytes += size
         self._enqueued += 1
-        if receipt is not None:
-            self._receipts.append((self._enqueued, receipt))
         if self._idle is not None:
             self._wake()
-
-    async def wait_space(self) -> None:
-        """Wait until the command channel is half empty or the tunnel ends. The caller sets the timeout.
-
-        Waiting for half keeps a fast sender from being woken for every single free slot.
-        """
-        await self._space.wait()
 
     def add_backlog(self, route: Backlogged) -> None:
         """Schedule a route's outbound buffer to be drained when there is room."""
@@ -182,7 +142,6 @@ class Writer:
             self._ending = closed
             self._flush = flush
             self._notify_peer = notify_peer
-            self._space.set()
             self._wake()
 
     async def run(self) -> None:
@@ -214,10 +173,6 @@ class Writer:
         self.write_started = self._clock()
         await self._carrier.write(data)
         self.write_started = None
-        counters = self._counters
-        counters.frames_sent += 1
-        counters.items_sent += len(items)
-        counters.bytes_sent += len(data)
 
     def _next_frame(self) -> tuple[FrameKind, list[Item]] | None:
         """Dequeue the most urgent frame, or return None if nothing can be sent now."""
@@ -270,14 +225,8 @@ class Writer:
                 items.append(data.popleft())
             self._data_bytes -= taken_bytes
         self._dequeued += len(items)
-        receipts = self._receipts
-        while receipts and receipts[0][0] <= self._dequeued:
-            # `_write` allocates this number next, with no await in between.
-            receipts.popleft()[1].seq = self.window.last_sent + 1
         if not data:
             self._take_backlog(items, room)
-        if not self._space.is_set() and not self._backlog and self._half_empty():
-            self._space.set()
         return items
 
     def _take_backlog(self, items: list[Item], room: int) -> None:
@@ -292,10 +241,6 @@ class Writer:
             del backlog[route]
             if len(route.outbound):
                 backlog[route] = None
-
-    def _half_empty(self) -> bool:
-        config = self._config
-        return len(self._data) <= config.command_items // 2 and self._data_bytes <= config.command_bytes // 2
 
     def _wake(self) -> None:
         idle, self._idle = self._idle, None

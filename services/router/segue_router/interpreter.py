@@ -39,24 +39,6 @@ from segue_router.workers.assignments import Assignments
 _NORMAL_TIMER_LAG_S = 0.02
 
 
-class EventBus:
-    """Carry events synchronously from the router's components to the interpreter.
-
-    The interpreter calls the components and they report back with events. They depend on this bus rather than on the
-    interpreter, so they can be constructed first.
-    """
-
-    def __init__(self) -> None:
-        self._subscribers: list[Callable[[RouterEvent], None]] = []
-
-    def subscribe(self, subscriber: Callable[[RouterEvent], None]) -> None:
-        self._subscribers.append(subscriber)
-
-    def publish(self, event: RouterEvent) -> None:
-        for subscriber in self._subscribers:
-            subscriber(event)
-
-
 class Interpreter:
     """Feed events to the state machine and dispatch each effect to the component that performs it.
 
@@ -67,7 +49,6 @@ class Interpreter:
     def __init__(
         self,
         machine: RouterMachine,
-        events: EventBus,
         *,
         planner: Planner,
         assignments: Assignments,
@@ -88,7 +69,6 @@ class Interpreter:
         self._on_crash = on_crash
         self._inbox = Inbox(self._handle)
         self._timers: dict[TimerId, asyncio.TimerHandle] = {}
-        events.subscribe(self.feed)
 
     def feed(self, event: RouterEvent) -> None:
         """Handle `event` now or, if called while effects are being applied, right after those effects."""

@@ -1,10 +1,13 @@
 """Handle requests for a model that no connected worker serves, according to the pool's `no_coverage` policy.
 
-- `hold`: queue the request. Refuse it after `no_coverage_wait_s`, or at once if `hold_max` requests are waiting.
+- `hold`: queue the request. Refuse it after `no_coverage_wait_s`, or at once if `MAX_HELD` requests are waiting.
 - `fail`: refuse it at once.
 - `direct`: offer it to workers in the endpoint map over a direct gRPC call. If there are none, hold it.
 
 A stream that has already delivered tokens is never refused here. It waits for a worker until its deadline.
+
+The pool itself applies no such policy. An offer to a worker that has just lost its tunnels waits there until a tunnel
+connects or the offer times out.
 """
 
 from __future__ import annotations
@@ -17,7 +20,11 @@ from segue.controller.catalog_facts import Endpoint
 from segue.controller.protocol import Candidate, RankedCandidate, Tier
 from segue.controller.router.effects import PlanRequested
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.pool.policy import NoCoverage, PoolPolicy
+from segue.pool.model import WorkerTarget
+from segue.pool.policy import NoCoverage
+from segue.pool.pool import TunnelPool
+
+MAX_HELD = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +37,7 @@ class NoCoverageHandler:
     """Rewrites plans that found no worker.
 
     Args:
-        policy: Returns the pool's policy, which an operator can change at runtime.
+        pool: The tunnel pool, whose policy an operator can change at runtime.
         endpoints: Returns the endpoints that may be called directly.
         replan_waiting: Makes the router plan its queued requests again.
         is_active: Returns whether a request id is still in progress.
@@ -38,13 +45,13 @@ class NoCoverageHandler:
 
     def __init__(
         self,
-        policy: Callable[[], PoolPolicy],
+        pool: TunnelPool,
         endpoints: Callable[[], Sequence[Endpoint]],
         replan_waiting: Callable[[], None],
         is_active: Callable[[str], bool],
     ) -> None:
         self.refused = 0
-        self._policy = policy
+        self._pool = pool
         self._endpoints = endpoints
         self._replan_waiting = replan_waiting
         self._is_active = is_active
@@ -61,12 +68,12 @@ class NoCoverageHandler:
             previous.timer.cancel()
         if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
             return plan
-        policy = self._policy()
+        policy = self._pool.policy
         if policy.no_coverage is NoCoverage.DIRECT and (ranked := self._direct_candidates(effect, fingerprints)):
             return Plan(ranked)
         if effect.fingerprint:  # Only a stream that has delivered tokens is pinned to a variant.
             return plan
-        if policy.no_coverage is NoCoverage.FAIL or (previous is None and len(self._waits) >= policy.hold_max):
+        if policy.no_coverage is NoCoverage.FAIL or (previous is None and len(self._waits) >= MAX_HELD):
             return self._refuse(waited_s=0.0)
 
         loop = asyncio.get_running_loop()
@@ -77,6 +84,10 @@ class NoCoverageHandler:
         timer = loop.call_later(remaining_s, self._on_timeout, effect.request_id)
         self._waits[effect.request_id] = _Wait(started_s, timer)
         return plan
+
+    def needs_direct_call(self, target: WorkerTarget) -> bool:
+        """Return whether an offer to this worker must bypass the pool."""
+        return self._pool.policy.no_coverage is NoCoverage.DIRECT and not self._pool.can_bind(target)
 
     def reevaluate(self) -> None:
         """Plan the held requests again after the policy or the endpoint map has changed."""

@@ -15,13 +15,12 @@ from functools import partial
 
 from segue.contracts.v1 import router_pb2_grpc
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.router.events import CapacityFreed
+from segue.controller.router.events import CapacityFreed, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
 from segue.controller.routing.fact_cache import FactCache
 from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
-from segue.pool.policy import PoolPolicy
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
@@ -38,12 +37,12 @@ from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver
 from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.decisions.writer import DecisionWriter
-from segue_router.interpreter import EventBus, Interpreter
+from segue_router.interpreter import Interpreter
 from segue_router.metrics import RouterMetrics
 from segue_router.no_coverage import NoCoverageHandler
 from segue_router.planner import Planner
 from segue_router.pool.admin import PoolAdmin
-from segue_router.pool.metrics import PoolCollector
+from segue_router.pool.metrics import export_pool_metrics
 from segue_router.pool.worker_pool import WorkerPool
 from segue_router.readiness import ReadinessReporter
 from segue_router.settings import RouterSettings
@@ -72,8 +71,7 @@ class Router:
         self.spans = RequestSpans()
         self.readiness = ReadinessReporter(service)
         self.machine = RouterMachine(settings.router_knobs())
-        self.events = EventBus()
-        feed, spawn = self.events.publish, service.spawn
+        feed, spawn = self._feed, service.spawn
 
         # Catalog clients.
         catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
@@ -96,14 +94,22 @@ class Router:
             readiness=self.readiness.update,
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
+        self.uncovered = NoCoverageHandler(
+            self.workers.pool, self._undrained_endpoints, self._replan_waiting, self._is_active
+        )
         self.assignments = Assignments(
-            codec, fleet, self.spans, feed, self.workers.bind, self.direct_calls, spawn, self.monitor.order
+            codec,
+            fleet,
+            self.spans,
+            feed,
+            self.workers.pool,
+            self.uncovered,
+            self.direct_calls,
+            spawn,
+            self.monitor.order,
         )
 
         # Planning and decision records.
-        self.uncovered = NoCoverageHandler(
-            self._pool_policy, self._undrained_endpoints, self._replan_waiting, self._is_active
-        )
         lookup_budget_s = settings.lookup_budget_ms / 1_000
         planner = Planner(
             self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
@@ -126,7 +132,6 @@ class Router:
 
         self.interpreter = Interpreter(
             self.machine,
-            self.events,
             planner=planner,
             assignments=self.assignments,
             requests=self.requests,
@@ -180,6 +185,10 @@ class Router:
         finally:
             self.interpreter.stop()
 
+    def _feed(self, event: RouterEvent) -> None:
+        """Pass an event to the interpreter, which is constructed after the components that call this."""
+        self.interpreter.feed(event)
+
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
         self.monitor.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
@@ -188,10 +197,7 @@ class Router:
 
     def _replan_waiting(self) -> None:
         """Plan all queued requests again, after a change that may let them run."""
-        self.events.publish(CapacityFreed(max(1, self.machine.waiting)))
-
-    def _pool_policy(self) -> PoolPolicy:
-        return self.workers.pool.policy
+        self._feed(CapacityFreed(max(1, self.machine.waiting)))
 
     def _undrained_endpoints(self) -> list[Endpoint]:
         endpoints = self.endpoints.endpoints
@@ -209,7 +215,7 @@ async def build(settings: RouterSettings, service: Service) -> None:
 def _export_metrics(router: Router, exporter: Metrics) -> None:
     """Register the values that Prometheus reads from the components at scrape time."""
     metrics, machine, monitor = router.metrics, router.machine, router.monitor
-    exporter.registry.register(PoolCollector(router.workers.pool.status))
+    export_pool_metrics(router.workers.pool, exporter)
     exporter.export("", router.endpoints.counters)
     exporter.export("", router.decision_writer.counters)
 

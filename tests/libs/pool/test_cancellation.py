@@ -6,16 +6,18 @@ Each test cancels the operation at its first await, then at its second, and so o
 import asyncio
 import types
 from collections.abc import Callable, Coroutine, Generator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from segue.pool.endpoints import MAP_STABLE_READS
 from segue.pool.generation import GenerationKey
 from segue.pool.inventory import Contour, Transition
 from segue.pool.model import WorkerTarget
 from segue.pool.refill import Dial
-from segue.tunnel import Degraded, Registry
-from tests.libs.pool.support.harness import Harness, running_pool
+from segue.tunnel import Registry
+from tests.libs.pool.support.harness import Harness, published, running_pool
 from tests.libs.tunnel.support.harness import TIMEOUT_S, until
 
 MAX_AWAITS = 200
@@ -72,7 +74,7 @@ def swap(harness: Harness) -> None:
 
 
 def remove_last_worker(harness: Harness) -> None:
-    for _ in range(harness.pool.policy.map_stable_snapshots):
+    for _ in range(MAP_STABLE_READS):
         harness.observe(*(worker.endpoint() for worker in harness.workers[:-1]))
 
 
@@ -116,12 +118,7 @@ async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "changes",
-    [{"shadow_writers": 1, "shadow_rotation_s": 0.02}, {"replace_degraded_s": 0.01, "degraded_clear_pings": 1000}],
-    ids=["rotation", "degraded"],
-)
-async def test_cancelled_replacement_restores_the_victim(changes: dict[str, float]) -> None:
+async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_pool(1, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
         pool, core = harness.pool, harness.pool._core
@@ -130,6 +127,8 @@ async def test_cancelled_replacement_restores_the_victim(changes: dict[str, floa
         original = pool._run_writer
         done = asyncio.Event()
         position = 0
+        published_ids: list[int] = []
+        pool._hooks = replace(pool._hooks, on_writer_up=lambda writer: published_ids.append(writer.writer))
 
         async def run_writer(dial: Dial) -> None:
             nonlocal position
@@ -138,13 +137,11 @@ async def test_cancelled_replacement_restores_the_victim(changes: dict[str, floa
             position += 1
             victim = core.inventory.get(dial.replaces)
             assert victim is not None
-            counts = core.replacements.counts
-            committed, restored = counts.committed, counts.restored
             try:
                 assert core.replacements.phase(dial.replaces).value == "preparing"
                 await cancel_at(position, original(dial))
             finally:
-                replaced = counts.committed > committed
+                replaced = dial.writer in published_ids
                 points.append((position, replaced))
                 try:
                     assert guard_is_free(harness), "a lock was not released"
@@ -153,11 +150,11 @@ async def test_cancelled_replacement_restores_the_victim(changes: dict[str, floa
                         assert victim.last_transition is Transition.REPLACED
                     else:
                         # The victim returned to Open, although another successor may have reserved it since.
-                        assert counts.restored == restored + 1, "the victim is not Open again"
-                        assert dial.writer not in dict(core.replacements)
+                        assert dial.writer not in dict(core.replacements), "the victim is not Open again"
+                        core.replacements.check()
                         assert victim.active
                         assert dial.writer not in core.inventory
-                        assert dial.writer not in {writer.writer for writer in pool.writers()}
+                        assert dial.writer not in {writer.writer for writer in published(pool)}
                 except AssertionError as error:
                     failures.append(error)
                 if replaced or failures:
@@ -166,11 +163,9 @@ async def test_cancelled_replacement_restores_the_victim(changes: dict[str, floa
 
         pool._run_writer = run_writer  # type: ignore[method-assign]
         # Connect all writers first, so that only replacements use the guard from here on.
-        pool.set_policy(pool.policy.updated(shadow_writers=changes.get("shadow_writers", 0)))
-        await harness.wait_connected(2 + pool.policy.shadow_writers)
-        pool.set_policy(pool.policy.updated(**changes))
-        if pool.policy.replace_degraded_s:
-            pool.writers()[0].tunnel.health.mark(Degraded.PING_SLOW)
+        pool.set_policy(pool.policy.updated(shadow_writers=1))
+        await harness.wait_connected(3)
+        monkeypatch.setattr("segue.pool.replacement.SHADOW_ROTATION_S", 0.02)
         async with asyncio.timeout(2 * TIMEOUT_S):
             await done.wait()
         if failures:

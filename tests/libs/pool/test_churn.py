@@ -6,11 +6,10 @@ from collections import Counter
 
 import pytest
 
-from segue.pool.model import CellTarget
-from segue.pool.pool import NoCoverageError
+from segue.pool.model import WorkerTarget
 from segue.tunnel import CloseReason, RouteClosedError
 from tests.libs.pool.support.harness import TEST_POLICY, Harness, running_pool
-from tests.libs.tunnel.support.harness import until
+from tests.libs.tunnel.support.harness import until, until_done
 
 TOKENS = 40
 
@@ -18,21 +17,17 @@ TOKENS = 40
 @pytest.mark.slow
 async def test_routes_end_once_and_lose_no_tokens_under_churn(soak: bool) -> None:
     route_count = 10_000 if soak else 1_000
-    async with running_pool(4, reinit_interval_s=0) as harness:
+    async with running_pool(4) as harness:
         await harness.wait_connected()
         ends: Counter[str] = Counter()
         slots = asyncio.Semaphore(100)
 
-        async def request() -> None:
+        async def request(worker: str) -> None:
             async with slots:
-                try:
-                    route = await harness.pool.bind(CellTarget("A"), b"stream %d" % TOKENS, harness.events.on_closed)
-                except NoCoverageError:
-                    ends["refused"] += 1
-                    return
+                route = await harness.pool.bind(WorkerTarget(worker), b"stream %d" % TOKENS, harness.events.on_closed)
                 received = b""
                 try:
-                    async for payload in route:
+                    async for payload in until_done(route):
                         received += payload
                 except RouteClosedError as error:
                     ends[error.closed.reason.label] += 1
@@ -44,15 +39,14 @@ async def test_routes_end_once_and_lose_no_tokens_under_churn(soak: bool) -> Non
 
         faults = asyncio.create_task(_inject_faults(harness, ends, route_count))
         async with asyncio.TaskGroup() as group:
-            for _ in range(route_count):
-                group.create_task(request())
+            for index in range(route_count):
+                group.create_task(request(f"w{index % 4}"))
         await faults
         assert sum(ends.values()) == route_count
         assert ends["done"] > route_count / 2
         await harness.assert_no_leaks()
-        assert harness.registry.counters.handler_errors == 0
         assert all(len(closes) == 1 for closes in harness.events.closes.values())
-        assert len(harness.events.closes) == route_count - ends["refused"]
+        assert len(harness.events.closes) == route_count
         harness.observe_all()
         await harness.wait_connected()
         await harness.assert_no_leaks()
@@ -80,4 +74,9 @@ async def _inject_faults(harness: Harness, ends: Counter[str], route_count: int)
             harness.observe_all()
             if policies:
                 harness.pool.set_policy(policies.pop(0))
-        await until(lambda step=step: ends.total() >= (step + 1) * route_count // 20)
+        # Requests for a worker that was left out wait until the next step lists it again.
+        await until(
+            lambda step=step, kind=kind: (
+                ends.total() >= (step + 1) * route_count // 20 or (kind == 2 and harness.pool.status().held > 0)
+            )
+        )

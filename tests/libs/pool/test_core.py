@@ -8,10 +8,11 @@ from random import Random
 
 import pytest
 
-from segue.pool.events import CommitGeneration, EndReason, HealthChanged, NoticeKind, SetPolicy, SwapGeneration
+from segue.pool.events import CommitGeneration, EndReason, NoticeKind, SetPolicy, SwapGeneration
+from segue.pool.floor import IDLE_S
 from segue.pool.generation import CommitObstacle, Trigger
-from segue.pool.inventory import Contour
-from segue.pool.model import CellTarget, Endpoint, WorkerTarget
+from segue.pool.inventory import Contour, Transition
+from segue.pool.model import Endpoint, WorkerTarget
 from segue.pool.policy import FloorMode, PoolPolicy, StaleMode
 from segue.pool.readiness import ReadinessState
 from segue.pool.telemetry import take_snapshot
@@ -138,7 +139,7 @@ def test_cell_stays_covered_until_its_last_grace_period_ends(sim: Simulation) ->
     sim.fail(second.key)  # Cell B now depends on the endpoint that vanished first.
     sim.publish_map(a)
     sim.run(20)
-    assert sim.bind(CellTarget("B")) is not None
+    assert sim.bind(WorkerTarget(first.worker)) is not None
     for session in sim.sessions:
         sim.finish(session)
     sim.run(20)
@@ -161,7 +162,7 @@ def test_keeping_a_vanished_endpoint_protects_all_of_its_cells(sim: Simulation) 
 
 def test_repeated_swaps_keep_draining_writers_bounded(sim: Simulation) -> None:
     connect_workers(sim, 4)
-    sessions = [sim.bind(CellTarget("A")) for _ in range(64)]
+    sessions = [sim.bind(WorkerTarget(f"w{index % 4}")) for index in range(64)]
     max_draining = 0
     for swap in range(100):
         sim.feed(SwapGeneration())
@@ -225,7 +226,7 @@ def test_stale_mode_decides_about_an_uncovered_cell(mode: StaleMode) -> None:
         assert [group.cell for group in snapshot.missing_at_commit] == ["B"]
         # The fallbacks outlive their TTL because they are the last writers of a listed cell.
         sim.run(600)
-        assert sim.bind(CellTarget("B")) is not None
+        assert sim.bind(WorkerTarget("w4")) is not None
         assert sim.core.readiness.ready
         sim.up[listed[4].key] = True
         sim.run(60)
@@ -233,6 +234,18 @@ def test_stale_mode_decides_about_an_uncovered_cell(mode: StaleMode) -> None:
         assert len(sim.active(listed[4].key)) == 2
         assert all(not record.fallback for record in sim.records)
     sim.close()
+
+
+@pytest.mark.parametrize("mode", [StaleMode.TTL, StaleMode.ALWAYS])
+def test_fallback_that_its_cell_can_spare_expires_only_in_mode_ttl(sim: Simulation, mode: StaleMode) -> None:
+    sim.feed(SetPolicy(STATIC.updated(stale_mode=mode, min_fresh_ratio=0.5)))
+    unreachable, *_ = connect_workers(sim, 3)
+    sim.up[unreachable.key] = False
+    sim.feed(SwapGeneration())
+    sim.run(85)
+    assert {record.key for record in sim.records if record.fallback} == {unreachable.key}
+    sim.run(10)
+    assert any(record.fallback for record in sim.records) is (mode is StaleMode.ALWAYS)
 
 
 def test_fallback_of_a_vanished_endpoint_gets_the_grace_period(sim: Simulation) -> None:
@@ -249,7 +262,7 @@ def test_fallback_of_a_vanished_endpoint_gets_the_grace_period(sim: Simulation) 
     sim.run(20)
     # The grace period also applies to fallbacks.
     assert [record.writer for record in sim.records if record.fallback] == stale
-    assert sim.bind(CellTarget("B")) is not None
+    assert sim.bind(WorkerTarget("w4")) is not None
     sim.publish_map(*listed)
     sim.run(60)
     assert [record.writer for record in sim.records if record.fallback] == stale
@@ -262,7 +275,7 @@ def test_one_address_family_compensates_for_the_other(sim: Simulation) -> None:
     ipv4, ipv6 = endpoint(0), endpoint(0, host="[::1]")
     sim.publish_map(ipv4, ipv6)
     sim.run(1)
-    assert take_snapshot(sim.core, sim.now).by_family == {"ipv4": 2, "ipv6": 2}
+    assert len(sim.active(ipv4.key)) == len(sim.active(ipv6.key)) == 2
     sim.fail(ipv6.key)
     snapshot = take_snapshot(sim.core, sim.now)
     assert [(group.cell, group.family) for group in snapshot.missing_groups] == [("A", "ipv6")]
@@ -273,8 +286,7 @@ def test_one_address_family_compensates_for_the_other(sim: Simulation) -> None:
     sim.run(60)
     assert not take_snapshot(sim.core, sim.now).missing_groups
     sim.run(180)
-    snapshot = take_snapshot(sim.core, sim.now)
-    assert snapshot.by_family == {"ipv4": 2, "ipv6": 2}
+    assert len(sim.active(ipv4.key)) == len(sim.active(ipv6.key)) == 2
 
 
 def test_the_floor_follows_the_load_and_does_not_oscillate() -> None:
@@ -282,15 +294,15 @@ def test_the_floor_follows_the_load_and_does_not_oscillate() -> None:
     connect_workers(sim, 3)
     sim.run(1000)
     assert len(sim.active()) == 3  # The cell is idle.
-    switches = sim.core.floors.switches
+    connects = sim.connects
     for _ in range(60):  # One request per minute keeps the cell from becoming idle.
-        session = sim.bind(CellTarget("A"))
+        session = sim.bind(WorkerTarget("w0"))
         assert session is not None
         sim.run(1)
         assert len(sim.active()) == 6
         sim.finish(session)
         sim.run(59)
-    assert sim.core.floors.switches == switches + 1
+    assert sim.connects == connects + 3
     long_session = sim.bind(WorkerTarget("w0"))
     assert long_session is not None
     sim.run(1000)
@@ -388,7 +400,7 @@ def test_dial_for_an_old_epoch_is_refused(sim: Simulation) -> None:
     sim.run(1)
     sim.publish_map(endpoint(0, epoch=2))
     sim.run(4.5)
-    assert sim.core.refill.counts.stale == 2
+    assert len(sim.refused_writers) == 2
     assert not [record for record in sim.records if record.epoch == 1]
     sim.run(20)
     assert len(sim.active()) == 2
@@ -401,17 +413,16 @@ def test_all_triggers_share_one_pending_generation(sim: Simulation) -> None:
     pending = sim.core.generations.pending
     assert pending is not None
     sim.feed(SwapGeneration())
-    sim.feed(SetPolicy(STATIC.updated(reinit_interval_s=5, reinit_jitter=0)))
+    sim.feed(SetPolicy(STATIC.updated(reinit_interval_s=5)))
     sim.run(8)
     again = sim.core.generations.pending
     assert again is not None
     assert again.key == pending.key
     assert again.triggers == {Trigger.OPERATOR, Trigger.PERIODIC}
-    assert sim.core.generations.superseded == 0
 
 
 def test_shadow_writers_of_a_sole_endpoint_are_rotated() -> None:
-    sim = Simulation(STATIC.updated(shadow_writers=1, shadow_rotation_s=900))
+    sim = Simulation(STATIC.updated(shadow_writers=1))
     sim.publish_map(endpoint(0))
     sim.run(1)
     before = {record.writer for record in sim.active()}
@@ -420,20 +431,20 @@ def test_shadow_writers_of_a_sole_endpoint_are_rotated() -> None:
     after = {record.writer for record in sim.active()}
     assert len(after) == 3
     assert len(after - before) == 1
-    assert sim.core.replacements.counts.committed == 1
+    assert sim.core.inventory.removals == {Transition.EMPTIED: 1}
     sim.close()
 
 
 def test_a_probe_ends_a_quarantine() -> None:
-    sim = Simulation(STATIC.updated(quarantine_failures=3, fast_retries=1, quarantine_s=4000))
+    sim = Simulation(STATIC.updated(quarantine_s=4000))
     connect_workers(sim, 2)
     sim.fail(endpoint(0).key)
     sim.run(300)
-    assert take_snapshot(sim.core, sim.now).quarantined == 1
-    assert take_snapshot(sim.core, sim.now).probes >= 3
+    assert sim.core.refill.quarantined(endpoint(0).key, sim.now)
+    assert sim.probes >= 3
     sim.fail(endpoint(0).key, up=True)
     sim.run(65)
-    assert take_snapshot(sim.core, sim.now).quarantined == 0
+    assert not sim.core.refill.quarantined(endpoint(0).key, sim.now)
     assert len(sim.active(endpoint(0).key)) == 2
     sim.close()
 
@@ -449,12 +460,13 @@ def test_cell_without_writers_is_redialed_quickly(sim: Simulation) -> None:
     assert all(sim.active(entry.key) for entry in listed)
 
 
-def test_quarantine_is_ignored_once_the_cell_has_no_writer() -> None:
-    sim = Simulation(STATIC.updated(quarantine_failures=3, fast_retries=1, quarantine_s=4000, probes=False))
+def test_quarantine_is_ignored_once_the_cell_has_no_writer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue.pool.refill.PROBE_INTERVAL_S", 4000)
+    sim = Simulation(STATIC.updated(quarantine_s=4000))
     first, second = connect_workers(sim, 2)
     sim.fail(first.key)
     sim.run(300)
-    assert take_snapshot(sim.core, sim.now).quarantined == 1
+    assert sim.core.refill.quarantined(first.key, sim.now)
     sim.up[first.key] = True
     sim.run(300)
     assert not sim.active(first.key)
@@ -475,7 +487,7 @@ def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> No
 
         def request() -> None:
             arrivals.append(sim.now)
-            session = sim.bind(CellTarget("A"))
+            session = sim.bind(WorkerTarget(f"w{rng.randrange(3)}"))
             assert session is not None
             sim.after(rng.uniform(0.1, 20), lambda: sim.finish(session))
 
@@ -488,11 +500,9 @@ def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> No
 
         assert (writers_by_hour[4], writers_by_hour[12]) == (3, 6)
         assert {session.closes[0].reason for session in sim.sessions} == {CloseReason.DONE}
-        quiet_periods = sum(later - earlier >= sim.core.policy.idle_s for earlier, later in pairwise(arrivals))
-        snapshot = take_snapshot(sim.core, sim.now)
-        assert 0 < snapshot.floor_switches <= 2 * quiet_periods + 1
+        quiet_periods = sum(later - earlier >= IDLE_S for earlier, later in pairwise(arrivals))
         # Each generation dials up to six writers, and each return from idle dials three.
-        assert snapshot.connects <= 6 * (snapshot.commits["periodic"] + 1) + 3 * quiet_periods
+        assert sim.connects <= 6 * sim.core.generations.active + 3 * quiet_periods
         sim.assert_no_leaks()
 
 
@@ -517,19 +527,22 @@ def test_swap_before_the_first_map_is_refused(sim: Simulation) -> None:
 def test_expired_periodic_generation_is_not_retried(sim: Simulation) -> None:
     (only,) = connect_workers(sim, 1)
     sim.up[only.key] = False
-    sim.feed(SetPolicy(STATIC.updated(reinit_interval_s=30, reinit_jitter=0, pending_ttl_s=5)))
+    sim.feed(SetPolicy(STATIC.updated(reinit_interval_s=30)))
     sim.run(40)
-    assert (sim.core.generations.expired, sim.core.generations.pending) == (1, None)
+    assert sim.core.generations.pending is not None
+    sim.feed(SetPolicy(STATIC))
+    sim.run(1800)
+    assert (sim.notices[NoticeKind.PENDING_EXPIRED], sim.core.generations.pending) == (1, None)
 
 
 def test_replacement_is_cancelled_when_its_victim_is_lost(sim: Simulation) -> None:
-    connect_workers(sim, 1)
-    victim, sim.latency_s = sim.active()[0].writer, 5
-    sim.feed(SetPolicy(STATIC.updated(replace_degraded_s=1)))
-    sim.feed(HealthChanged(victim, frozenset({"ping_slow"})))
-    sim.run(2)
-    (successor,) = sim.dials
+    sim.feed(SetPolicy(STATIC.updated(shadow_writers=1)))
+    sim.publish_map(endpoint(0))
+    sim.run(1)
+    sim.latency_s = 5
+    sim.run(901)
+    ((successor, victim),) = sim.core.replacements
     sim.end(victim)
     sim.run(10)
     assert successor not in sim.tunnels and not sim.core.replacements.phases()
-    assert len(sim.active()) == 2
+    assert len(sim.active()) == 3

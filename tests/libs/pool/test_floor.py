@@ -23,7 +23,6 @@ def test_floors_respect_the_minimum_and_the_cap(
 ) -> None:
     policy = POLICY.updated(
         writers_max=cap,
-        writers_per_core_max=0,
         survivability_min=minimum,
         writers_per_endpoint=per_endpoint,
         floor_mode=FloorMode.STATIC,
@@ -43,23 +42,23 @@ def test_floors_respect_the_minimum_and_the_cap(
 
 def test_floor_shrinks_after_a_delay_and_recovers_immediately() -> None:
     floors, cells = Floors(), {"A"}
-    floors.update(POLICY, cells, (), 0.0)
+    floors.update(cells, (), 0.0)
 
     def count(now: float) -> int:
         return floors.targets(POLICY, [endpoint(0)], (), now)[endpoint(0).key].count
 
-    floors.update(POLICY, cells, (), 179.0)
+    floors.update(cells, (), 179.0)
     assert count(179.0) == 2  # The cell has no traffic but is in its grace period.
-    floors.update(POLICY, cells, (), 180.0)
+    floors.update(cells, (), 180.0)
     assert count(180.0) == 1
     assert floors.record_demand(cells, 200.0)
     assert count(200.0) == 2
-    floors.update(POLICY, cells, (), 379.0)
+    floors.update(cells, (), 379.0)
     assert count(379.0) == 2
-    floors.update(POLICY, cells, {"A"}, 385.0)
-    floors.update(POLICY, cells, (), 474.0)
+    floors.update(cells, {"A"}, 385.0)
+    floors.update(cells, (), 474.0)
     assert count(474.0) == 2
-    floors.update(POLICY, cells, (), 475.0)
+    floors.update(cells, (), 475.0)
     assert count(475.0) == 1
 
 

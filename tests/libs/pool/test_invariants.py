@@ -1,6 +1,8 @@
 """The pool's invariants hold under random map changes, network faults, operator actions and traffic."""
 
+from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -26,35 +28,20 @@ from segue.pool.events import (
     Tick,
 )
 from segue.pool.generation import GenerationKey
-from segue.pool.model import CellTarget, Endpoint, WorkerTarget
-from segue.pool.policy import FloorMode, NoCoverage, PickMode, PoolPolicy, StaleMode
+from segue.pool.model import Endpoint, WorkerTarget
+from segue.pool.policy import FloorMode, PoolPolicy, StaleMode
 from tests.libs.pool.support.invariants import InvariantChecker
 from tests.libs.pool.support.simulation import Session, Simulation, endpoint
 
-# All recovery strategies are enabled and all timers are short, so that few steps reach many states.
+# Shadow writers are enabled and all timers are short, so that few steps reach many states.
 EAGER_POLICY = PoolPolicy(
-    outage_mode=True,
-    cell_refill=True,
     shadow_writers=1,
-    shadow_rotation_s=20,
-    probes=True,
-    probe_interval_s=5,
-    replace_degraded_s=3,
-    fast_retries=1,
-    quarantine_failures=3,
-    quarantine_s=5,
-    flap_s=5,
-    idle_s=5,
-    recovery_grace_s=5,
+    quarantine_s=8,
     drain_ttl_s=5,
     force_close_s=10,
     drain_threshold=3,
-    stale_ttl_s=5,
-    pending_ttl_s=30,
     reinit_interval_s=40,
     endpoint_grace_s=10,
-    map_unsettled_s=2,
-    reconnect_max_s=2,
 )
 # The cells overlap, and worker 0 listens on both IPv4 and IPv6.
 ENDPOINTS = (
@@ -67,6 +54,20 @@ ENDPOINTS = (
 )
 WORKERS = st.sampled_from([f"w{index}" for index in range(5)])
 INDEXES = st.sampled_from(range(len(ENDPOINTS)))
+
+
+@pytest.fixture(autouse=True)
+def eager_constants() -> Iterator[None]:
+    with (
+        patch.multiple("segue.pool.refill", FAST_RETRIES=1, QUARANTINE_FAILURES=3, RECONNECT_MAX_S=2),
+        patch.multiple("segue.pool.refill", FLAP_S=5, PROBE_INTERVAL_S=5),
+        patch.multiple("segue.pool.floor", IDLE_S=5, RECOVERY_GRACE_S=5),
+        patch("segue.pool.replacement.SHADOW_ROTATION_S", 5),
+        patch("segue.pool.core.STALE_TTL_S", 5),
+        patch("segue.pool.generation.PENDING_TTL_S", 30),
+        patch("segue.pool.endpoints.MAP_UNSETTLED_S", 2),
+    ):
+        yield
 
 
 class PoolMachine(RuleBasedStateMachine):
@@ -170,17 +171,12 @@ class PoolMachine(RuleBasedStateMachine):
             optional={
                 "floor_mode": st.sampled_from(FloorMode),
                 "stale_mode": st.sampled_from(StaleMode),
-                "pick_mode": st.sampled_from(PickMode),
-                "no_coverage": st.sampled_from(NoCoverage),
                 "close_covered": st.booleans(),
                 "writers_per_endpoint": st.integers(1, 3),
                 "survivability_min": st.integers(1, 2),
                 "writers_max": st.sampled_from([0, 4]),
                 "min_fresh_ratio": st.sampled_from([0.0, 0.5, 0.8, 1.0]),
-                "cell_refill": st.booleans(),
                 "shadow_writers": st.integers(0, 2),
-                "probes": st.booleans(),
-                "replace_degraded_s": st.sampled_from([0.0, 3.0]),
             },
         )
     )
@@ -200,10 +196,10 @@ class PoolMachine(RuleBasedStateMachine):
 
     # --- routes ---
 
-    @rule(times=st.integers(1, 4), worker=WORKERS, cell=st.sampled_from(["", "A", "B", "C"]))
-    def bind(self, times: int, worker: str, cell: str) -> None:
+    @rule(times=st.integers(1, 4), worker=WORKERS)
+    def bind(self, times: int, worker: str) -> None:
         for _ in range(times):
-            self.sim.bind(CellTarget(cell) if cell else WorkerTarget(worker))
+            self.sim.bind(WorkerTarget(worker))
 
     def draw_session(self, data: st.DataObject) -> Session | None:
         live = [session for session in self.sim.sessions if session.route.closed is None]
@@ -259,14 +255,12 @@ class PoolMachine(RuleBasedStateMachine):
         if not roll:
             self.shutting_down = True
             self.sim.feed(BeginShutdown(grace))
-            assert self.sim.bind(CellTarget("A")) is None
+            assert not any(self.sim.bind(WorkerTarget(entry.worker)) for entry in ENDPOINTS)
 
     # --- invariants ---
 
     @invariant()
     def invariants_hold(self) -> None:
-        if not hasattr(self, "world"):
-            return
         self.sim.settle()
         self.checker.check_bindings()
         self.checker.check_route_counts()
@@ -274,7 +268,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.checker.check_tokens()
 
     def teardown(self) -> None:
-        if not hasattr(self, "world"):
+        if not hasattr(self, "sim"):
             return
         sim = self.sim
         try:

@@ -44,18 +44,17 @@ def test_writer_must_drain_before_it_closes() -> None:
     assert not candidate.live
     with pytest.raises(PoolBugError):
         inventory.close(candidate, Transition.EMPTIED)
-    assert inventory.remove(1, 3.0) is candidate
-    assert inventory.remove(1, 3.0) is None
+    assert inventory.remove(1) is candidate
+    assert inventory.remove(1) is None
     inventory.check()
-    assert inventory.churn.removals == {Transition.EMPTIED: 1}
+    assert inventory.removals == {Transition.EMPTIED: 1}
 
 
-def test_indexes_follow_a_change_of_cells() -> None:
+def test_writers_follow_a_change_of_cells() -> None:
     inventory = Inventory()
     inventory.add(record(1, endpoint(0, "A"), Contour.WARM), 0.0)
     inventory.update_endpoint(endpoint(0, "B", "C"))
-    assert not inventory.of_cell("A")
-    assert [item.writer for item in inventory.of_cell("C")] == [1]
+    assert count_coverage(inventory, lambda _record: True).cells == {"B": 1, "C": 1}
     inventory.check()
 
 

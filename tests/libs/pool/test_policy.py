@@ -1,5 +1,7 @@
 """Validation and derived values of the pool's settings."""
 
+import os
+
 import pytest
 
 from segue.pool.policy import PoolPolicy
@@ -16,13 +18,9 @@ NUMERIC_FIELDS = [name for name, field in PoolPolicy.model_fields.items() if fie
         *((name, -1) for name in NUMERIC_FIELDS),
         ("writers_per_endpoint", 0),
         ("survivability_min", 0),
-        ("pick_sample", 1),
         ("no_such_setting", 1),
         ("min_fresh_ratio", 1.1),
-        ("idle_s", float("nan")),
-        ("idle_writers_per_endpoint", 3),
-        ("reconnect_max_s", 0.1),
-        ("keepalive_jitter_s", 9.0),
+        ("drain_ttl_s", float("nan")),
         ("stale_mode", "sometimes"),
     ],
 )
@@ -35,5 +33,5 @@ def test_force_close_deadline_and_cap_are_derived() -> None:
     assert POLICY.force_close_after_s == 300
     assert POLICY.updated(force_close_s=20).force_close_after_s == 90  # The drain TTL is the lower bound.
     assert POLICY.updated(drain_ttl_s=500).force_close_after_s == 500
-    assert POLICY.updated(writers_max=10, cores=4, writers_per_core_max=2).cap == 8
-    assert POLICY.updated(writers_max=0, writers_per_core_max=0).cap is None
+    assert POLICY.updated(writers_max=10).cap == 10
+    assert POLICY.cap == 64 * len(os.sched_getaffinity(0))

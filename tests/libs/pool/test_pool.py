@@ -1,34 +1,34 @@
 """`TunnelPool` over real sockets, with echo workers that crash, leave and come back."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from segue.pool.inventory import Contour
-from segue.pool.model import CellTarget, Target, WorkerTarget
-from segue.pool.policy import NoCoverage
-from segue.pool.pool import GoDirectError, NoCoverageError, PoolClosingError
-from segue.pool.readiness import ReadinessState, Refusal
-from segue.tunnel import CloseReason, Route, RouteClosedError, TooManyRoutesError
-from tests.libs.pool.support.harness import TEST_POLICY, Harness, running_pool
-from tests.libs.tunnel.support.harness import TIMEOUT_S, until
+from segue.pool.model import WorkerTarget
+from segue.pool.pool import PoolClosingError
+from segue.pool.readiness import ReadinessState
+from segue.tunnel import ChannelLimits, CloseReason, Route, RouteClosedError, TooManyRoutesError
+from tests.libs.pool.support.harness import TEST_POLICY, Harness, published, running_pool
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, until
 
 
-async def echo(harness: Harness, target: Target, payload: bytes = b"hello") -> Route:
+async def echo(harness: Harness, target: WorkerTarget, payload: bytes = b"hello") -> Route:
     route = await harness.pool.bind(target, payload, harness.events.on_closed)
     assert await route.receive(TIMEOUT_S) == payload
     return route
 
 
-async def test_binds_to_the_requested_worker_or_cell() -> None:
+async def test_binds_to_the_requested_worker() -> None:
     async with running_pool(3) as harness:
         await harness.wait_connected()
-        by_tunnel = {writer.tunnel.tunnel_id: writer.endpoint.worker for writer in harness.pool.writers()}
+        by_tunnel = {writer.tunnel.tunnel_id: writer.endpoint.worker for writer in published(harness.pool)}
         for worker in harness.workers:
             route = await echo(harness, WorkerTarget(worker.name))
             assert by_tunnel[route.tunnel_id] == worker.name
             route.close()
-        routes = [await echo(harness, CellTarget("A")) for _ in range(24)]
+        routes = [await echo(harness, WorkerTarget(f"w{index % 3}")) for index in range(24)]
         assert len({route.tunnel_id for route in routes}) == 6
         for route in routes:
             route.try_send(b"bye")
@@ -81,80 +81,35 @@ async def test_held_bind_succeeds_when_a_worker_connects() -> None:
         await harness.assert_no_leaks()
 
 
-async def test_zero_wait_overrides_the_policy() -> None:
-    async with running_pool(1, no_coverage_wait_s=60) as harness:
-        await harness.wait_connected()
-        with pytest.raises(NoCoverageError) as caught:
-            await harness.pool.bind(WorkerTarget("w9"), b"x", wait_s=0)
-        assert caught.value.waited_s < harness.pool.policy.no_coverage_wait_s
-        (await harness.pool.bind(WorkerTarget("w0"), b"x", wait_s=0)).close()
-        await harness.assert_no_leaks()
-
-
 async def test_routes_reach_only_the_requested_epoch() -> None:
     async with running_pool(1) as harness:
         await harness.wait_connected()
-        for writer in harness.pool.writers():
+        for writer in published(harness.pool):
             harness.pool.identify(writer.tunnel, 1)
         (await echo(harness, WorkerTarget("w0", 1))).close()
-        with pytest.raises(NoCoverageError):
-            await harness.pool.bind(WorkerTarget("w0", 2), b"x", wait_s=0)
-        old = {writer.writer for writer in harness.pool.writers()}
+        assert not harness.pool.can_bind(WorkerTarget("w0", 2))
+        old = {writer.writer for writer in published(harness.pool)}
         harness.workers[0].epoch = 2  # The map lists a new process, while the tunnels lead to the old one.
         harness.observe_all()
-        await until(lambda: not old & {writer.writer for writer in harness.pool.writers()})
+        await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
         await harness.wait_connected()
         assert all(loss.superseded and not loss.orderly for writer, loss in harness.events.lost if writer.writer in old)
         (await echo(harness, WorkerTarget("w0", 2))).close()
         await harness.assert_no_leaks()
 
 
-@pytest.mark.parametrize("ever_up", [False, True])
-async def test_bind_without_a_tunnel_follows_the_policy(ever_up: bool) -> None:
-    async with running_pool(1, observed=ever_up, no_coverage_wait_s=0.2) as harness:
-        if ever_up:
-            await harness.wait_connected()
-        await harness.workers[0].kill()
-        harness.observe_all()
-        await until(lambda: not harness.pool.writers())
-        with pytest.raises(NoCoverageError) as caught:
-            await harness.pool.bind(WorkerTarget("w0"), b"x")
-        assert caught.value.reason is Refusal.NO_COVERAGE
-        assert 0.2 <= caught.value.waited_s < TIMEOUT_S
-        assert not harness.pool.readiness.ready
-        if not ever_up:
-            assert harness.pool.readiness.state is ReadinessState.STARTING
-        harness.pool.set_policy(TEST_POLICY.updated(no_coverage=NoCoverage.FAIL))
-        with pytest.raises(NoCoverageError):
-            await harness.pool.bind(CellTarget("A"), b"x")
-        harness.pool.set_policy(TEST_POLICY.updated(no_coverage=NoCoverage.DIRECT))
-        with pytest.raises(GoDirectError):
-            await harness.pool.bind(CellTarget("A"), b"x")
-        harness.pool.set_policy(TEST_POLICY.updated(hold_max=0))
-        with pytest.raises(NoCoverageError) as caught:
-            await harness.pool.bind(CellTarget("A"), b"x")
-        assert caught.value.reason is Refusal.TOO_MANY_HELD
-        await harness.assert_no_leaks()
-
-
-async def test_held_bind_reacts_to_policy_change_and_shutdown() -> None:
-    async with running_pool(1, observed=False, no_coverage_wait_s=60) as harness:
-        first = asyncio.create_task(harness.pool.bind(CellTarget("A"), b"x"))
-        await until(lambda: harness.pool.status().held == 1)
-        harness.pool.set_policy(TEST_POLICY.updated(no_coverage=NoCoverage.FAIL))
-        with pytest.raises(NoCoverageError):
-            await first
-        harness.pool.set_policy(TEST_POLICY.updated(no_coverage_wait_s=60))
-        second = asyncio.create_task(harness.pool.bind(CellTarget("A"), b"x"))
+async def test_held_bind_fails_at_shutdown() -> None:
+    async with running_pool(1, observed=False) as harness:
+        waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
         await until(lambda: harness.pool.status().held == 1)
         assert await harness.pool.shutdown(1.0)
         with pytest.raises(PoolClosingError):
-            await second
+            await waiting
 
 
 async def test_cancelled_bind_leaks_nothing() -> None:
-    async with running_pool(1, observed=False, no_coverage_wait_s=60) as harness:
-        waiting = asyncio.create_task(harness.pool.bind(CellTarget("A"), b"x"))
+    async with running_pool(1, observed=False) as harness:
+        waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
         await until(lambda: harness.pool.status().held == 1)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
@@ -162,7 +117,7 @@ async def test_cancelled_bind_leaks_nothing() -> None:
         harness.observe_all()
         await harness.wait_connected()
         async with harness.registry.binding_lock:
-            waiting = asyncio.create_task(harness.pool.bind(CellTarget("A"), b"x"))
+            waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
             await asyncio.sleep(0)
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
@@ -172,7 +127,7 @@ async def test_cancelled_bind_leaks_nothing() -> None:
 async def test_swap_lets_open_routes_finish() -> None:
     async with running_pool(2) as harness:
         await harness.wait_connected()
-        old = {writer.writer for writer in harness.pool.writers()}
+        old = {writer.writer for writer in published(harness.pool)}
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.swap()
         await until(lambda: harness.pool.status().pool.generation == 2)
@@ -181,7 +136,7 @@ async def test_swap_lets_open_routes_finish() -> None:
         route.try_send(b"on the old tunnel")
         assert await route.receive(TIMEOUT_S) == b"on the old tunnel"
         route.try_send(b"bye")
-        await until(lambda: not old & {writer.writer for writer in harness.pool.writers()})
+        await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
         assert harness.events.closes[route.conn_id][0].reason is CloseReason.DONE
         await harness.assert_no_leaks()
 
@@ -203,12 +158,10 @@ async def test_drain_and_resume_a_worker() -> None:
         await harness.wait_connected()
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.drain("w0")
-        with pytest.raises(NoCoverageError):
-            harness.pool.set_policy(TEST_POLICY.updated(no_coverage=NoCoverage.FAIL))
-            await harness.pool.bind(WorkerTarget("w0"), b"x")
-        assert harness.pool.status().pool.by_contour[Contour.DRAINING] >= 1
+        assert not harness.pool.can_bind(WorkerTarget("w0"))
+        assert any(view.contour is Contour.DRAINING for view in harness.pool.status().pool.writers)
         route.try_send(b"bye")
-        await until(lambda: all(writer.endpoint.worker == "w1" for writer in harness.pool.writers()))
+        await until(lambda: all(writer.endpoint.worker == "w1" for writer in published(harness.pool)))
         harness.pool.drain("w0", drained=False)
         await harness.wait_connected()
         await harness.assert_no_leaks()
@@ -216,20 +169,21 @@ async def test_drain_and_resume_a_worker() -> None:
 
 async def test_both_families_are_covered_and_refilled() -> None:
     async with running_pool(1, hosts=("127.0.0.1", "[::1]")) as harness:
-        await until(lambda: harness.pool.status().pool.by_family == {"ipv4": 2, "ipv6": 2})
+        await until(lambda: harness.active_by_family() == {"ipv4": 2, "ipv6": 2})
         ipv6_worker = harness.workers[1]
         await ipv6_worker.kill()
         await until(lambda: len(harness.pool.status().pool.missing_groups) == 1)
         assert harness.pool.status().pool.missing_groups[0].family == "ipv6"
         (await echo(harness, WorkerTarget("w0"))).close()
         await ipv6_worker.start()
-        await until(lambda: harness.pool.status().pool.by_family["ipv6"] == 2)
+        await until(lambda: harness.active_by_family()["ipv6"] == 2)
         assert not harness.pool.status().pool.missing_groups
         await harness.assert_no_leaks()
 
 
 async def test_stalled_consumer_is_dropped_alone() -> None:
-    async with running_pool(1, route_items=16, route_bytes=4096, route_congested_s=0.1) as harness:
+    limits = ChannelLimits(max_items=16, max_bytes=4096, high_items=12, high_bytes=3072, congested_s=0.1)
+    async with running_pool(1, config=replace(TOLERANT, route=limits)) as harness:
         await harness.wait_connected()
         stopped = await harness.pool.bind(WorkerTarget("w0"), b"stream 100000", harness.events.on_closed)
         others = [await echo(harness, WorkerTarget("w0")) for _ in range(4)]
@@ -239,7 +193,7 @@ async def test_stalled_consumer_is_dropped_alone() -> None:
                 assert await route.receive(TIMEOUT_S) == b"x"
         await until(lambda: stopped.conn_id in harness.events.closes)
         assert harness.events.closes[stopped.conn_id][0].reason is CloseReason.RESOURCE_EXHAUSTED
-        assert harness.events.dropped == [stopped.conn_id]
+        assert harness.pool.status().route_ends == {"resource_exhausted": 1}
         for route in others:
             route.close()
         await harness.assert_no_leaks()
@@ -251,6 +205,7 @@ async def test_max_connections_can_change_at_run_time() -> None:
         route = await echo(harness, WorkerTarget("w0"))
         with pytest.raises(TooManyRoutesError):
             await harness.pool.bind(WorkerTarget("w0"), b"x")
+        assert harness.pool.status().dropped["too_many_routes"] == 1
         harness.pool.set_policy(TEST_POLICY.updated(max_connections=0))
         (await echo(harness, WorkerTarget("w0"))).close()
         route.close()
@@ -269,6 +224,6 @@ async def test_shutdown_refuses_new_routes_and_waits_for_open_ones() -> None:
         assert await route.receive(TIMEOUT_S) == b"open routes may finish"
         route.close()
         assert await shutdown
-        assert not harness.pool.writers()
+        assert not published(harness.pool)
         assert {loss.closed.reason for _, loss in harness.events.lost} <= {CloseReason.SHUTDOWN, CloseReason.RETIRED}
         await harness.assert_no_leaks()

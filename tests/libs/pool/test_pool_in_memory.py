@@ -1,7 +1,6 @@
-"""`TunnelPool` over in-memory tunnels in virtual time: hooks, tunnel health, reconfiguration and idle routes."""
+"""`TunnelPool` over in-memory tunnels in virtual time: hooks, tunnel health, probes and idle routes."""
 
 import asyncio
-import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,9 +9,10 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from segue.pool.model import Endpoint, PoolBugError, WorkerTarget
-from segue.pool.policy import PickMode, PoolPolicy
+from segue.pool.policy import PoolPolicy
 from segue.pool.pool import Hooks, TunnelPool
 from segue.pool.readiness import Readiness, ReadinessState
+from segue.pool.telemetry import EndpointView
 from segue.tunnel import (
     Carrier,
     ChannelFullError,
@@ -26,17 +26,16 @@ from segue.tunnel import (
     Tunnel,
     TunnelConfig,
 )
-from tests.libs.pool.support.harness import TEST_POLICY
+from tests.libs.pool.support.harness import TEST_POLICY, published
+from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
 from tests.libs.tunnel.support.harness import TIMEOUT_S, until
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
-RARE_PINGS = TEST_POLICY.updated(keepalive_s=30)
-
 
 @dataclass
 class MemoryHarness:
-    """A pool connected to one in-memory worker. Dials fail while `down` is set."""
+    """A pool connected to one in-memory worker. Dials to the workers in `down` fail."""
 
     pool: TunnelPool
     registry: Registry
@@ -44,7 +43,7 @@ class MemoryHarness:
     accepted: list[Route] = field(default_factory=list)
     carriers: list[MemoryCarrier] = field(default_factory=list)
     readiness_changes: list[Readiness] = field(default_factory=list)
-    down: bool = False
+    down: set[str] = field(default_factory=set)
 
 
 @asynccontextmanager
@@ -54,8 +53,8 @@ async def memory_pool(policy: PoolPolicy, config: TunnelConfig | None = None) ->
     async with Registry() as worker_registry, Registry() as registry:
 
         @asynccontextmanager
-        async def dial(_endpoint: Endpoint) -> AsyncIterator[Carrier]:
-            if harness.down:
+        async def dial(endpoint: Endpoint) -> AsyncIterator[Carrier]:
+            if endpoint.worker in harness.down:
                 raise OSError("connection refused")
             near, other = pair()
             harness.carriers.append(near)
@@ -72,14 +71,14 @@ async def memory_pool(policy: PoolPolicy, config: TunnelConfig | None = None) ->
         pool = TunnelPool(registry, dial, hooks, policy, config=config, clock=clock, rng=random.Random(1))
         harness = MemoryHarness(pool, registry, worker_registry)
         async with pool:
-            pool.observe([Endpoint("w0", "memory:1", ("A",))], 1)
-            await until(lambda: len(pool.writers()) == policy.writers_per_endpoint)
+            pool.observe([Endpoint("w0", "memory:w0", ("A",))], 1)
+            await until(lambda: len(published(pool)) == policy.writers_per_endpoint)
             yield harness
 
 
 @virtual_time
 async def test_readiness_changes_are_reported() -> None:
-    async with memory_pool(RARE_PINGS) as harness:
+    async with memory_pool(TEST_POLICY) as harness:
         assert [readiness.state for readiness in harness.readiness_changes] == [
             ReadinessState.STARTING,
             ReadinessState.READY,
@@ -93,14 +92,19 @@ async def test_readiness_changes_are_reported() -> None:
 @virtual_time
 async def test_bind_skips_a_writer_with_a_full_queue() -> None:
     config = TunnelConfig(command_items=1)
-    async with memory_pool(RARE_PINGS.updated(pick_mode=PickMode.ROUND_ROBIN), config) as harness:
-        # Round robin offers every other bind to the blocked tunnel, whose send queue soon fills.
-        harness.carriers[0].flowing.clear()
+    async with memory_pool(TEST_POLICY, config) as harness:
+        # The second tunnel has more routes, so the blocked one is tried first although its send queue is full.
+        blocked, busy = published(harness.pool)
         routes = []
-        for _ in range(6):
+        for _ in range(10):
+            routes.append(await busy.tunnel.open(b"x"))
+            await asyncio.sleep(0.001)
+        harness.carriers[0].flowing.clear()
+        for expected in (blocked, blocked, busy):
             routes.append(await harness.pool.bind(WorkerTarget("w0"), b"x"))
-            await asyncio.sleep(0.01)
-        harness.carriers[1].flowing.clear()
+            assert routes[-1].tunnel_id == expected.tunnel.tunnel_id
+            await asyncio.sleep(0.001)
+        assert harness.pool.status().dropped["channel_full"] == 1
         routes.append(await harness.pool.bind(WorkerTarget("w0"), b"x"))
         with pytest.raises(ChannelFullError):
             await harness.pool.bind(WorkerTarget("w0"), b"x")
@@ -113,10 +117,10 @@ async def test_bind_skips_a_writer_with_a_full_queue() -> None:
 
 @virtual_time
 async def test_degraded_writer_is_reported_and_avoided() -> None:
-    async with memory_pool(RARE_PINGS) as harness:
-        degraded, healthy = harness.pool.writers()
+    async with memory_pool(TEST_POLICY) as harness:
+        degraded, healthy = published(harness.pool)
         degraded.tunnel.health.mark(Degraded.PING_SLOW)
-        await until(lambda: harness.pool.status().pool.degraded == {"ping_slow": 1})
+        await until(lambda: [view.degraded for view in harness.pool.status().pool.writers] == [("ping_slow",), ()])
         for _ in range(10):
             route = await harness.pool.bind(WorkerTarget("w0"), b"x")
             assert route.tunnel_id == healthy.tunnel.tunnel_id
@@ -125,56 +129,33 @@ async def test_degraded_writer_is_reported_and_avoided() -> None:
 
 
 @virtual_time
-async def test_policy_change_reconfigures_live_tunnels() -> None:
-    async with memory_pool(RARE_PINGS) as harness:
-        harness.pool.set_policy(
-            RARE_PINGS.updated(keepalive_s=0.02, keepalive_jitter_s=0, route_items=16, max_connections=5)
-        )
-        writer = harness.pool.writers()[0]
-        assert writer.tunnel.config.ping_interval_s == 0.02
-        assert writer.tunnel.config.route.max_items == 16
-        assert harness.registry.max_connections == 5
-        before = len(harness.carriers[0].written)
-        await asyncio.sleep(2)
-        assert len(harness.carriers[0].written) > before + 20
-        with pytest.raises(ValueError, match="frame limits"):
-            writer.tunnel.reconfigure(replace(writer.tunnel.config, max_items=1))
-
-
-@virtual_time
 async def test_failing_hook_does_not_break_the_pool() -> None:
-    async with memory_pool(RARE_PINGS) as harness:
+    async with memory_pool(TEST_POLICY) as harness:
 
         def raises(_readiness: Readiness) -> None:
             raise ZeroDivisionError
 
         harness.pool._hooks = replace(harness.pool._hooks, on_readiness=raises)
-        await harness.pool.shutdown(0.1)
-        assert harness.registry.counters.handler_errors >= 1
-        assert not harness.pool.writers()
+        with callback_failures() as failures:
+            await harness.pool.shutdown(0.1)
+        assert failures.called
+        assert not published(harness.pool)
 
 
 @virtual_time
 async def test_a_probe_brings_a_quarantined_endpoint_back() -> None:
-    policy = RARE_PINGS.updated(
-        outage_mode=False,
-        quarantine_failures=2,
-        quarantine_s=1000,
-        fast_retries=0,
-        reconnect_min_s=0.01,
-        reconnect_max_s=0.01,
-        probe_interval_s=0.01,
-    )
-    async with memory_pool(policy) as harness:
-        harness.down = True
-        for carrier in harness.carriers:
-            carrier.cancel()
-        await until(lambda: harness.pool.status().pool.quarantined == 1)
-        await until(lambda: harness.pool.status().pool.probes >= 1)
-        assert not harness.pool.writers()
-        harness.down = False
-        await until(lambda: len(harness.pool.writers()) == 2)
-        assert harness.pool.status().pool.quarantined == 0
+    async with memory_pool(TEST_POLICY.updated(quarantine_s=1000)) as harness:
+        harness.down.add("w1")
+        harness.pool.observe([Endpoint(worker, f"memory:{worker}", ("A",)) for worker in ("w0", "w1")], 2)
+
+        def second() -> EndpointView:
+            return harness.pool.status().pool.endpoints[1]
+
+        await asyncio.sleep(300)  # The first probes fail.
+        assert second().quarantined and not second().active
+        harness.down.clear()
+        await asyncio.sleep(65)
+        assert not second().quarantined and second().active == 2
 
 
 @pytest.mark.parametrize("closer", ["router", "worker"])
@@ -183,7 +164,7 @@ async def test_idle_route_stays_open_until_either_end_closes_it(closer: str) -> 
     async with memory_pool(PoolPolicy()) as harness:
         near = await harness.pool.bind(WorkerTarget("w0"), b"x")
         await asyncio.sleep(600)
-        assert harness.registry.counters.frames_received > 2 * 600 / 10, "the tunnels keep pinging"
+        assert sum(len(carrier.written) for carrier in harness.carriers) > 2 * 600 / 10, "the tunnels keep pinging"
         (far,) = harness.accepted
         far.post(b"down")
         assert await near.receive(1) == b"down"
@@ -202,17 +183,9 @@ async def test_idle_route_stays_open_until_either_end_closes_it(closer: str) -> 
 
 
 @virtual_time
-async def test_per_core_cap_uses_the_detected_cores() -> None:
-    async with memory_pool(PoolPolicy()) as harness:
-        assert harness.pool.policy.cores == len(os.sched_getaffinity(0))
-        harness.pool.set_policy(PoolPolicy(cores=3, writers_per_core_max=5))
-        assert harness.pool.policy.cap == 15
-
-
-@virtual_time
 async def test_broken_invariant_is_reported_once() -> None:
     crashes: list[BaseException] = []
-    async with memory_pool(RARE_PINGS) as harness:
+    async with memory_pool(TEST_POLICY) as harness:
         harness.pool._hooks = Hooks(crashed=crashes.append)
         harness.pool._core.generations.active = 99
         with pytest.raises(PoolBugError) as caught:

@@ -1,18 +1,13 @@
-"""The pool's readiness, admission without a writer, and the shutdown stages."""
+"""The pool's readiness and the shutdown stages."""
 
 from segue.pool.inventory import count_coverage
-from segue.pool.policy import NoCoverage, PoolPolicy
+from segue.pool.policy import PoolPolicy
 from segue.pool.readiness import (
-    Direct,
-    Hold,
     Readiness,
     ReadinessGate,
     ReadinessState,
-    Refusal,
-    Refuse,
     Shutdown,
     ShutdownStage,
-    admit_without_coverage,
 )
 from tests.libs.pool.support.simulation import endpoint, record
 
@@ -33,22 +28,10 @@ def test_readiness_follows_coverage() -> None:
     assert gate.current.state is ReadinessState.READY
     gate.update(POLICY.updated(serve_partial=False), {"A", "B"}, count_coverage([record(1, a)]), True, 13.0)
     assert gate.current.state is ReadinessState.LOST
-    gate.update(POLICY.updated(required_cells=("A",)), {"A", "B"}, count_coverage([record(1, a)]), True, 14.0)
+    gate.update(POLICY.updated(serve_partial=False), {"A"}, count_coverage([record(1, a)]), True, 14.0)
     assert gate.current.state is ReadinessState.READY
     gate.update(POLICY, {"A", "B"}, count_coverage([]), True, 15.0)
     assert gate.current.state is ReadinessState.LOST
-
-
-def test_admission_without_coverage_follows_the_policy() -> None:
-    ready = Readiness(ReadinessState.READY)
-    assert admit_without_coverage(POLICY, ready, 0, 1.0) == Hold(59.0)
-    assert admit_without_coverage(POLICY, ready, 0, 60.0) == Refuse(Refusal.NO_COVERAGE)
-    assert admit_without_coverage(POLICY, ready, 1024, 0.0) == Refuse(Refusal.TOO_MANY_HELD)
-    assert admit_without_coverage(POLICY.updated(no_coverage=NoCoverage.DIRECT), ready, 0, 0.0) == Direct()
-    assert admit_without_coverage(POLICY.updated(no_coverage=NoCoverage.FAIL), ready, 0, 0.0) == Refuse(
-        Refusal.NO_COVERAGE
-    )
-    assert admit_without_coverage(POLICY, Readiness(ReadinessState.CLOSING), 0, 0.0) == Refuse(Refusal.CLOSING)
 
 
 def test_shutdown_only_moves_forward() -> None:

@@ -21,25 +21,24 @@ class MaxRandom(Random):
 
 @given(st.integers(1, 60), st.booleans(), st.integers(0, 1000))
 def test_redial_delay_grows_to_its_maximum(failures: int, outage: bool, seed: int) -> None:
-    delay = redial_delay_s(POLICY, failures, outage, Random(seed))
+    delay = redial_delay_s(failures, outage, Random(seed))
     ceiling = 0.2 if failures <= 16 else min(2.0 if outage else 30.0, 0.5 * 2 ** (failures - 17))
     assert 0 <= delay <= ceiling
-    assert redial_delay_s(POLICY, failures, outage, MaxRandom(seed)) == ceiling
+    assert redial_delay_s(failures, outage, MaxRandom(seed)) == ceiling
 
 
 def test_concurrent_dials_are_limited_per_cell_and_failing_endpoint() -> None:
     refill = Refill()
-    policy = POLICY.updated(dials_per_cell=3)
-    requests = [DialRequest(endpoint(index), 1) for index in range(3) for _ in range(2)]
-    chosen, _ = refill.allowed(requests, policy, 0.0)
-    assert len(chosen) == 3
+    requests = [DialRequest(endpoint(index), 1) for index in range(5) for _ in range(2)]
+    chosen, _ = refill.allowed(requests, 0.0)
+    assert len(chosen) == 8
     other = [DialRequest(endpoint(9, "B"), 1)] * 2
-    assert len(refill.allowed([*requests, *other], policy, 0.0)[0]) == 5
-    refill.failed(endpoint(9).key, policy, False, Random(1), 0.0)
-    chosen, wake_at = refill.allowed(other, policy, 0.0)
+    assert len(refill.allowed([*requests, *other], 0.0)[0]) == 10
+    refill.failed(endpoint(9).key, POLICY, False, Random(1), 0.0)
+    chosen, wake_at = refill.allowed(other, 0.0)
     assert not chosen
     assert wake_at is not None
-    assert len(refill.allowed(other, policy, wake_at)[0]) == 1
+    assert len(refill.allowed(other, wake_at)[0]) == 1
 
 
 def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
@@ -52,7 +51,7 @@ def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
     assert not refill.quarantined(key, 1.0)
     outage = Refill()
     assert not any(outage.failed(key, POLICY, True, rng, 0.0) for _ in range(60))
-    assert outage.blocked_until(key) <= 2.0
+    assert outage.blocked_until(key, outage=False) <= 2.0
     flapping = Refill()
     assert not flapping.writer_lost(key, 0.0, POLICY, False, rng, 10.0)
     assert not flapping.writer_lost(key, 0.0, POLICY, False, rng, 10.0)  # Tunnels that break together are one flap.
@@ -65,9 +64,8 @@ def test_failures_and_flaps_quarantine_except_in_outage_mode() -> None:
 
 def test_probes_come_at_their_interval_one_at_a_time() -> None:
     probes, key = Probes(), endpoint(0).key
-    assert not probes.due(POLICY, [key], 0.0)
-    assert probes.due(POLICY, [key], 60.0) == [key]
-    assert not probes.due(POLICY, [key], 120.0)
+    assert not probes.due([key], 0.0)
+    assert probes.due([key], 60.0) == [key]
+    assert not probes.due([key], 120.0)
     probes.ended(key)
-    assert probes.due(POLICY, [key], 180.0) == [key]
-    assert not Probes().due(POLICY.updated(probes=False), [key], 0.0)
+    assert probes.due([key], 180.0) == [key]

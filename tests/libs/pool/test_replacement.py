@@ -30,14 +30,11 @@ def test_a_reservation_restores_open_unless_committed() -> None:
     assert not replacements.phases()
 
 
-def test_rotation_chooses_the_oldest_idle_or_a_degraded_writer() -> None:
-    policy = POLICY.updated(shadow_writers=1, shadow_rotation_s=10)
+def test_rotation_chooses_the_oldest_idle_writer() -> None:
+    policy = POLICY.updated(shadow_writers=1)
     rotation, key = Rotation(), endpoint(0).key
     writers = [record(1, opened_at=0.0, bound=1), record(2, opened_at=1.0), record(3, opened_at=2.0)]
     assert rotation.choose_victim(policy, key, writers, True, 0.0) is None
-    chosen = rotation.choose_victim(policy, key, writers, True, 10.0)
+    chosen = rotation.choose_victim(policy, key, writers, True, 900.0)
     assert chosen is writers[1]
-    assert rotation.choose_victim(policy, key, writers, False, 20.0) is None
-    degraded = record(4, degraded_since=0.0)
-    assert rotation.choose_victim(POLICY.updated(replace_degraded_s=5), key, [degraded], False, 4.0) is None
-    assert rotation.choose_victim(POLICY.updated(replace_degraded_s=5), key, [degraded], False, 5.0) is degraded
+    assert rotation.choose_victim(policy, key, writers, False, 1800.0) is None

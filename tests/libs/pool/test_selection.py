@@ -3,19 +3,17 @@
 from collections import Counter
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.pool.inventory import Contour
-from segue.pool.policy import PickMode, PoolPolicy
 from segue.pool.selection import preference_tiers, rank_writers
 from tests.libs.pool.support.simulation import record
 
-POLICY = PoolPolicy()
 
-
-@given(st.data(), st.sampled_from(PickMode))
-def test_ranking_lists_each_serving_writer_once_by_tier(data: st.DataObject, mode: PickMode) -> None:
+@given(st.data())
+def test_ranking_lists_each_serving_writer_once_by_tier(data: st.DataObject) -> None:
     records = []
     for writer in range(1, data.draw(st.integers(1, 9)) + 1):
         contour = data.draw(st.sampled_from([Contour.ACTIVE, Contour.WARM, Contour.DRAINING]))
@@ -23,29 +21,16 @@ def test_ranking_lists_each_serving_writer_once_by_tier(data: st.DataObject, mod
         candidate.fallback = contour is Contour.DRAINING and data.draw(st.booleans())
         candidate.degraded = frozenset({"ping_slow"} if data.draw(st.booleans()) else ())
         records.append(candidate)
-    last = data.draw(st.integers(0, 10))
-    chosen = rank_writers(
-        preference_tiers(records), POLICY.updated(pick_mode=mode), lambda writer: writer % 3, Random(1), last
-    )
+    chosen = rank_writers(preference_tiers(records), lambda writer: writer % 3, Random(1))
     assert sorted(item.writer for item in chosen) == sorted(item.writer for item in records if item.serving)
     ranks = [2 * item.fallback + bool(item.degraded) for item in chosen]
     assert ranks == sorted(ranks)
 
 
-def test_round_robin_cycles_through_all_writers() -> None:
-    records = [record(writer) for writer in (3, 1, 2)]
-    policy, last, choices = POLICY.updated(pick_mode=PickMode.ROUND_ROBIN), 0, []
-    for _ in range(6):
-        last = rank_writers(preference_tiers(records), policy, lambda _: 0, Random(1), last)[0].writer
-        choices.append(last)
-    assert choices == [1, 2, 3, 1, 2, 3]
-
-
 def test_two_choices_never_picks_the_busiest_writer() -> None:
     records = [record(writer) for writer in range(1, 9)]
     rng = Random(5)
-    firsts = Counter(
-        rank_writers(preference_tiers(records), POLICY, lambda writer: writer, rng, 0)[0].writer for _ in range(2000)
-    )
+    firsts = Counter(rank_writers(preference_tiers(records), lambda writer: writer, rng)[0].writer for _ in range(2000))
     assert 8 not in firsts  # The busiest writer loses every comparison.
     assert firsts[1] > firsts[4] > 0
+    assert firsts[1] == pytest.approx(2000 * 2 / 8, rel=0.1)  # The idlest wins whenever it is one of the two.

@@ -6,20 +6,15 @@ import dataclasses
 import pytest
 
 from segue.tunnel import (
-    ChannelFullError,
     ChannelLimits,
     Closed,
     CloseReason,
-    Counters,
-    Health,
     Route,
     RouteClosedError,
     TunnelConfig,
     never_merge,
 )
-from segue.tunnel.writer import Writer
-from tests.libs.tunnel.support.carriers import pair
-from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until
+from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memory_tunnels, until, until_done
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
 SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=3000, congested_s=0.15)
@@ -27,7 +22,7 @@ CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, clo
 
 
 async def consume(route: Route, into: list[bytes], pause_s: float = 0.0) -> None:
-    async for payload in route:
+    async for payload in until_done(route):
         into.append(payload)
         if pause_s:
             await asyncio.sleep(pause_s)
@@ -52,14 +47,13 @@ async def test_overflow_drops_only_the_stalled_route() -> None:
             await asyncio.gather(*consumers)
         assert all(into == [b"%d" % index for index in range(60)] for into in received)
         assert stopped.closed is not None and stopped.closed.reason is CloseReason.RESOURCE_EXHAUSTED
-        # The consumer, the peer and the drop handler are each notified once.
+        # The consumer and the peer are each notified once.
         with pytest.raises(RouteClosedError) as caught:
             await stopped.receive()
         assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
         assert stopped_far.closed is not None
         assert stopped_far.closed.reason is CloseReason.RESOURCE_EXHAUSTED and stopped_far.closed.by_peer
-        assert pair.dialing.dropped == [(stopped.conn_id, CloseReason.RESOURCE_EXHAUSTED)]
-        assert pair.accepting.dropped == []
+        assert not stopped.closed.by_peer
         await pair.dialing.registry.wait_idle(TIMEOUT_S)
         assert [len(ends) for ends in pair.dialing.closes.values()] == [1] * 21
         assert pair.dialing.registry.counters.routes_closed == {"resource_exhausted": 1, "done": 20}
@@ -178,7 +172,7 @@ class TestPost:
             assert (
                 near.closed is not None and near.closed.reason is CloseReason.RESOURCE_EXHAUSTED and near.closed.by_peer
             )
-            assert pair.accepting.dropped == [(far.conn_id, CloseReason.RESOURCE_EXHAUSTED)]
+            assert pair.accepting.registry.counters.routes_closed == {"resource_exhausted": 1}
 
     @virtual_time
     async def test_order_is_kept_between_send_queue_and_backlog(self) -> None:
@@ -214,18 +208,3 @@ async def test_stalled_consumer_does_not_block_the_tunnel() -> None:
             assert await near.receive(TIMEOUT_S) == b"%d" % index
         assert stopped.closed is not None
         assert stopped.closed == Closed(CloseReason.RESOURCE_EXHAUSTED, stopped.closed.detail)
-
-
-def test_sender_wakes_at_half_capacity() -> None:
-    config = dataclasses.replace(TunnelConfig(), command_items=8, max_items=1)
-    carrier, _ = pair()
-    writer = Writer(carrier, config, Counters(), Health(config.health), lambda: 0.0)
-    for _ in range(8):
-        writer.try_send(1, b"x")
-    with pytest.raises(ChannelFullError):
-        writer.try_send(1, b"x")
-    woken = []
-    while writer.waiting_items:
-        assert writer._next_frame() is not None
-        woken.append(writer._space.is_set())
-    assert woken == [False] * 3 + [True] * 5

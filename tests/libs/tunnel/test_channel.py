@@ -60,7 +60,6 @@ def test_a_burst_is_absorbed_by_merging() -> None:
     for _ in range(100):
         assert channel.put(b"x", 0.0) not in REFUSED
     assert len(channel) <= LIMITS.high_items
-    assert channel.merged > 90
     assert b"".join(channel.take_all()) == b"x" * 100
 
 

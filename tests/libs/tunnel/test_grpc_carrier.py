@@ -31,13 +31,14 @@ from tests.libs.tunnel.support.harness import (
     grpc_server,
     proxied_tunnel,
     until,
+    until_done,
 )
 from tests.support.attach_server import SERVICE
 from tests.support.fault_proxy import Direction, FaultProxy
 
 
 def set_health(end: TunnelEnd, **limits: float) -> None:
-    end.tunnel.reconfigure(replace(TOLERANT, health=replace(TOLERANT.health, **limits)))
+    end.tunnel.health._limits = replace(TOLERANT.health, **limits)
 
 
 async def open_routes(end: TunnelEnd, server_end: TunnelEnd, count: int) -> list[Route]:
@@ -72,7 +73,7 @@ async def test_round_trip_over_grpc() -> None:
         assert await near.receive(TIMEOUT_S) == payload
         assert await far.receive(TIMEOUT_S) == b"up"
         far.close()
-        assert [piece async for piece in near] == []
+        assert [piece async for piece in until_done(near)] == []
 
 
 @pytest.mark.parametrize("fault", ["reset", "cut", "half_close_up", "half_close_down"])
@@ -108,9 +109,9 @@ async def test_latency_degrades_the_tunnel_until_it_ends() -> None:
         await until(lambda: len(health._samples) >= 5)
         set_health(end, ping_floor_s=0.05)
         proxy.delay(0.15 + 4 * max(health._samples))
-        await until(lambda: health.degraded)
+        await until(lambda: bool(health.reasons))
         proxy.heal()
-        await until(lambda: not health.degraded)
+        await until(lambda: not health.reasons)
         assert end.tunnel.closed is None
 
 
@@ -197,7 +198,7 @@ async def test_every_route_ends_once_under_random_faults() -> None:
                 opened.append(route.conn_id)
                 received: list[bytes] = []
                 try:
-                    async for payload in route:
+                    async for payload in until_done(route):
                         received.append(payload)  # noqa: PERF401 - kept when the iteration raises
                 except RouteClosedError:
                     outcomes["lost"] += 1
@@ -267,5 +268,5 @@ class TestInterop:
                     while await call.read() is not grpc.aio.EOF:
                         pass
             assert caught.value.code() is grpc.StatusCode.DATA_LOSS
-            assert server.registry.counters.corrupt == {"checksum": 1}
-            assert server.registry.counters.routes_opened == 0
+            assert "corrupt frame (checksum)" in (caught.value.details() or "")
+            assert server.ends[0].accepted.empty()

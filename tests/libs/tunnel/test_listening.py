@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from segue.tunnel import CloseReason, Route, RouteClosedError, TunnelConfig
+from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.harness import TIMEOUT_S, concatenate, memory_tunnels, until
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
@@ -136,7 +137,8 @@ async def test_failing_listener_closes_only_its_route() -> None:
         failing, healthy = Recorder(near, fail), Recorder(other)
         far.post(b"x")
         other_far.post(b"y")
-        await until(lambda: near.closed is not None and healthy.calls)
+        with callback_failures() as failures:
+            await until(lambda: near.closed is not None and healthy.calls)
         assert near.closed is not None and near.closed.reason is CloseReason.CANCELLED
         assert failing.calls == [[b"x"]] and healthy.calls == [[b"y"]] and other.closed is None
-        assert pair.dialing.registry.counters.handler_errors == 1
+        assert failures.call_count == 1

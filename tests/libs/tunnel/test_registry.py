@@ -15,6 +15,7 @@ from segue.tunnel import (
     never_merge,
 )
 from segue.tunnel.route import Permit
+from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, memory_tunnels, until
 
 DONE = Closed(CloseReason.DONE)
@@ -149,8 +150,9 @@ async def test_failing_on_closed_still_releases_the_permit() -> None:
             route.on_closed = fail if index % 2 else (lambda route, _closed: notified.append(route.conn_id))
             registry.bind(entry, route)
         registry.detach(entry, DONE, 0.0)
-        await registry.wait_idle(TIMEOUT_S)
-        assert len(notified) == 5 and registry.counters.handler_errors == 5
+        with callback_failures() as failures:
+            await registry.wait_idle(TIMEOUT_S)
+        assert len(notified) == 5 and failures.call_count == 5
 
 
 async def test_zero_max_connections_means_unlimited() -> None:
@@ -180,7 +182,7 @@ async def test_connection_limit_leaves_headroom_for_cleanup() -> None:
         with pytest.raises(TooManyRoutesError):
             registry.reserve_permit()
         registry.detach(entry, DONE, 0.0)
-        assert registry.counters.too_many_routes == 2
+        assert registry.counters.dropped["too_many_routes"] == 2
 
 
 async def test_exit_completes_pending_cleanups() -> None:

@@ -40,20 +40,20 @@ def test_acknowledgement_is_due_every_n_frames() -> None:
 def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> None:
     window = SendWindow(8, 500)
     unacked: list[tuple[int, int]] = []
+    last_sent = 0
     for is_send, number in steps:
         if is_send:
-            seq = window.take()
+            seq = last_sent = window.take()
             window.hold(seq, number)
             unacked.append((seq, number))
         else:
-            seq = min(number, window.last_sent)
+            seq = min(number, last_sent)
             if seq < window.acked:
                 with pytest.raises(ProtocolError):
                     window.on_ack(seq)
             else:
                 window.on_ack(seq)
                 unacked = [(other, size) for other, size in unacked if other > seq]
-        assert window.unacked_frames == len(unacked)
         assert window.unacked_bytes == sum(size for _, size in unacked)
         assert window.has_room() == (len(unacked) < 8 and window.unacked_bytes < 500)
 
@@ -75,14 +75,14 @@ def test_slow_pings_degrade_and_good_ones_clear() -> None:
     health, now = Health(LIMITS), 0.0
     for _ in range(5):
         now = ping(health, now, 0.02)
-    assert not health.degraded and health.median_rtt == pytest.approx(0.02)
+    assert not health.reasons
     now = ping(health, now, 0.09)
     assert health.reasons == {Degraded.PING_SLOW}
     now = ping(health, now, 0.02)
     now = ping(health, now, 0.02)
-    assert health.degraded
+    assert health.reasons
     ping(health, now, 0.02)
-    assert not health.degraded
+    assert not health.reasons
 
 
 def test_noise_below_the_floor_is_not_slow() -> None:
@@ -90,7 +90,7 @@ def test_noise_below_the_floor_is_not_slow() -> None:
     for _ in range(5):
         now = ping(health, now, 0.0002)
     ping(health, now, 0.04)
-    assert not health.degraded
+    assert not health.reasons
 
 
 def test_missing_pong_degrades_and_then_times_out() -> None:
@@ -98,7 +98,7 @@ def test_missing_pong_degrades_and_then_times_out() -> None:
     for _ in range(3):
         now = ping(health, now, 0.01)
     health.ping_sent(b"other", now)
-    assert health.check(now + 0.04, None) and not health.degraded
+    assert health.check(now + 0.04, None) and not health.reasons
     assert health.check(now + 1, None) and health.reasons == {Degraded.PING_SLOW}
     assert health.check(now + 10, None)
     assert not health.check(now + 10.1, None)
@@ -120,9 +120,9 @@ def test_stall_and_full_channel_reset_the_count_of_good_pings() -> None:
     assert health.reasons == {Degraded.CHANNEL_FULL, Degraded.SEND_STALLED}
     for _ in range(2):
         now = ping(health, now, 0.01)
-    assert health.degraded
+    assert health.reasons
     ping(health, now, 0.01)
-    assert not health.degraded
+    assert not health.reasons
 
 
 def test_pong_with_another_nonce_is_ignored() -> None:

@@ -24,7 +24,8 @@ from segue.tunnel import (
     TunnelConfig,
 )
 from segue.tunnel.frames import decode, encode, encode_u64
-from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until
+from tests.libs.tunnel.support.callbacks import callback_failures
+from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until, until_done
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
 NO_PINGS = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.3)
@@ -44,7 +45,7 @@ async def test_payloads_flow_both_ways_until_done() -> None:
                 while len(far.inbound):
                     await far.receive()
         far.close(CloseReason.DONE)
-        received = [payload async for payload in near]
+        received = [payload async for payload in until_done(near)]
         assert received[-1] == b"down499"
         assert near.closed == Closed(CloseReason.DONE, "", by_peer=True)
         await until(lambda: near.conn_id in pair.dialing.closes)
@@ -77,19 +78,18 @@ async def test_payloads_arrive_before_the_close() -> None:
             far.try_send(b"%d" % index)
         far.close(CloseReason.DONE)
         other.try_send(b"x")
-        assert [payload async for payload in near] == [b"%d" % index for index in range(20)]
+        assert [payload async for payload in until_done(near)] == [b"%d" % index for index in range(20)]
 
 
 @virtual_time
-async def test_iteration_raises_unless_the_reason_is_done() -> None:
+async def test_buffered_payloads_are_read_before_a_cancellation() -> None:
     async with memory_tunnels() as pair:
         near, far = await pair.open()
         far.try_send(b"some")
         far.close(CloseReason.CANCELLED)
-        iterator = aiter(near)
-        assert await anext(iterator) == b"some"
+        assert await near.receive(TIMEOUT_S) == b"some"
         with pytest.raises(RouteClosedError):
-            await anext(iterator)
+            await near.receive(TIMEOUT_S)
 
 
 @virtual_time
@@ -117,27 +117,12 @@ async def test_control_messages_have_no_route() -> None:
 async def test_payloads_of_one_loop_iteration_share_a_frame() -> None:
     async with memory_tunnels(NO_PINGS) as pair:
         routes = [await pair.open() for _ in range(16)]
-        sent = pair.accepting.registry.counters.frames_sent
+        sent = len(pair.accepting_carrier.written)
         for _, far in routes:
             far.post(b"delta")
         for near, _ in routes:
             await near.receive(TIMEOUT_S)
-        assert pair.accepting.registry.counters.frames_sent == sent + 1
-
-
-@virtual_time
-async def test_first_delivered_is_false_for_a_lost_payload() -> None:
-    async with memory_tunnels(NO_PINGS) as pair:
-        near, _ = await pair.open()
-        await until(lambda: near.first_delivered)
-        pair.dialing_carrier.flowing.clear()
-        lost = await pair.dialing.tunnel.open(b"never leaves")
-        assert not lost.first_delivered
-        pair.dialing_carrier.cancel()
-        with pytest.raises(RouteClosedError):
-            await lost.receive(TIMEOUT_S)
-        assert near.first_delivered and not lost.first_delivered
-        pair.dialing_carrier.flowing.set()
+        assert len(pair.accepting_carrier.written) == sent + 1
 
 
 class TestUnknownRoutes:
@@ -147,7 +132,7 @@ class TestUnknownRoutes:
             for _ in range(10):
                 pair.accepting.tunnel.writer.try_send(999, b"stray")
             counters = pair.dialing.registry.counters
-            await until(lambda: counters.no_route == 10)
+            await until(lambda: counters.dropped["no_route"] == 10)
             marker, _ = await pair.open()
             assert closes(pair.dialing_carrier.written) == [(999, CloseReason.NO_ROUTE)]
             marker.close()
@@ -162,10 +147,10 @@ class TestUnknownRoutes:
             for _ in range(5):
                 pair.accepting.tunnel.writer.try_send(near.conn_id, b"delta")
             counters = pair.dialing.registry.counters
-            await until(lambda: counters.channel_closed == 5)
+            await until(lambda: counters.dropped["channel_closed"] == 5)
             pair.dialing_carrier.flowing.set()
             await pair.accepting.registry.wait_idle(TIMEOUT_S)
-            assert counters.no_route == 0
+            assert counters.dropped["no_route"] == 0
             assert closes(pair.dialing_carrier.written) == [(near.conn_id, CloseReason.CANCELLED)]
 
     @virtual_time
@@ -178,8 +163,8 @@ class TestUnknownRoutes:
             second.close()
             await pair.accepting.registry.wait_idle(TIMEOUT_S)
             pair.dialing.tunnel.writer.try_send(first.conn_id, b"late")
-            await until(lambda: pair.accepting.registry.counters.no_route == 1)
-            assert pair.accepting.registry.counters.routes_opened == 2
+            await until(lambda: pair.accepting.registry.counters.dropped["no_route"] == 1)
+            assert pair.accepting.registry.snapshot().routes == 0
             assert pair.accepting.accepted.empty()
 
     @virtual_time
@@ -193,11 +178,11 @@ class TestUnknownRoutes:
 
             object.__setattr__(pair.accepting.tunnel._handlers, "accept", fail)
             bad = await pair.dialing.tunnel.open(b"x")
-            with pytest.raises(RouteClosedError) as caught:
+            with callback_failures() as failures, pytest.raises(RouteClosedError) as caught:
                 await bad.receive(TIMEOUT_S)
             assert caught.value.closed.reason is CloseReason.CANCELLED
             object.__setattr__(pair.accepting.tunnel._handlers, "accept", handler)
-            assert pair.accepting.registry.counters.handler_errors == 1 and good.closed is None
+            assert failures.call_count == 1 and good.closed is None
 
     @virtual_time
     async def test_route_over_the_connection_limit_is_refused(self) -> None:
@@ -208,7 +193,7 @@ class TestUnknownRoutes:
             with pytest.raises(RouteClosedError) as caught:
                 await third.receive(TIMEOUT_S)
             assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
-            assert pair.accepting.registry.counters.too_many_routes == 1
+            assert pair.accepting.registry.counters.dropped["too_many_routes"] == 1
             first.close()
             await until(lambda: pair.accepting.registry.snapshot().permits == 1)
             await pair.open()
@@ -283,7 +268,7 @@ class TestCorruption:
             delivered = near.inbound.take_all()
             # Only the first copy of a replayed frame is valid. No bad or later frame is delivered.
             assert delivered == ([b"marked"] if label == "replay" else [])
-            assert pair.dialing.registry.counters.corrupt == {label: 1}
+            assert pair.dialing.lost[0].detail.startswith(f"corrupt frame ({label})")
             for route in (near, bystander):
                 assert route.closed is not None and route.closed.reason is CloseReason.CORRUPT
             # The peer receives the reason and closes too.
@@ -301,8 +286,8 @@ class TestCorruption:
     @virtual_time
     async def test_an_impossible_acknowledgement_is_a_protocol_error(self, seq: int) -> None:
         async with memory_tunnels(NO_PINGS) as pair:
-            near, _ = await pair.open()
-            await until(lambda: near.first_delivered)
+            await pair.open()
+            await until(lambda: pair.dialing.tunnel.writer.window.acked > 0)
             writer = pair.accepting.tunnel.writer
             writer.ack(lambda: seq)
             async with asyncio.timeout(TIMEOUT_S):
@@ -327,22 +312,18 @@ class TestSending:
             usage = pair.dialing.registry.snapshot()
             assert (usage.routes, usage.bindings, usage.permits) == (1, 1, 1)
             assert pair.dialing.tunnel.health.reasons == {Degraded.CHANNEL_FULL}
-            assert pair.dialing.registry.counters.degraded == {"channel_full": 1}
-            with pytest.raises(TimeoutError):
-                await near.send(b"x", 0.02)
-            waiting = asyncio.create_task(near.send(b"waited", TIMEOUT_S))
+            assert pair.dialing.registry.counters.dropped["channel_full"] == 2
             pair.dialing_carrier.flowing.set()
-            await waiting
-            received: list[bytes] = []
-            while not received or received[-1] != b"waited":
-                received.append(await far.receive(TIMEOUT_S))
+            assert [await far.receive(TIMEOUT_S) for _ in range(5)] == [b"in flight"] + [b"x"] * 4
+            near.try_send(b"there is room again")
+            assert await far.receive(TIMEOUT_S) == b"there is room again"
 
     @virtual_time
     async def test_window_limits_unacknowledged_frames(self) -> None:
         config = dataclasses.replace(NO_PINGS, window_frames=8, ack_every=4)
         async with memory_tunnels(config) as pair:
             near, far = await pair.open()
-            await until(lambda: pair.dialing.tunnel.writer.window.unacked_frames == 0)
+            await until(lambda: pair.dialing.tunnel.writer.window.unacked_bytes == 0)
             # Suppress all acknowledgements.
             pair.accepting.tunnel.schedule_ack = lambda at_once: None  # type: ignore[method-assign]
             written = len(pair.dialing_carrier.written)
@@ -350,7 +331,7 @@ class TestSending:
                 near.try_send(b"%d" % index)
                 await asyncio.sleep(0.001)
             window = pair.dialing.tunnel.writer.window
-            assert window.unacked_frames == 8 and not window.has_room()
+            assert not window.has_room()
             assert len(pair.dialing_carrier.written) == written + 8
             # Pings bypass a full window.
             pair.dialing.tunnel.writer.ping(encode_u64(1))
@@ -492,14 +473,13 @@ class TestClosing:
             await until(lambda: Degraded.SEND_STALLED in pair.dialing.tunnel.health.reasons)
             async with asyncio.timeout(TIMEOUT_S):
                 assert (await pair.dialing.run).reason is CloseReason.PEER_LOST
-            assert pair.dialing.registry.counters.degraded["send_stalled"] == 1
 
     @virtual_time
     async def test_idle_route_stays_open(self) -> None:
         async with memory_tunnels() as pair:
             near, far = await pair.open()
-            pings = pair.dialing.registry.counters.frames_sent
-            await until(lambda: pair.dialing.registry.counters.frames_sent > pings + 20)
+            pings = len(pair.dialing_carrier.written)
+            await until(lambda: len(pair.dialing_carrier.written) > pings + 20)
             assert near.closed is None
             far.try_send(b"still here")
             assert await near.receive(TIMEOUT_S) == b"still here"
@@ -509,22 +489,6 @@ def assert_one_close_each(end: TunnelEnd, conn_ids: list[int], reason: CloseReas
     assert {conn_id: [closed.reason for closed in ends] for conn_id, ends in end.closes.items()} == {
         conn_id: [reason] for conn_id in conn_ids
     }
-
-
-@virtual_time
-async def test_context_manager_closes_with_done_or_cancelled() -> None:
-    async with memory_tunnels(NO_PINGS) as pair:
-        near, far = await pair.open()
-        with pytest.raises(ValueError, match="injected"):
-            async with near:
-                raise ValueError("injected")
-        with pytest.raises(RouteClosedError) as caught:
-            await far.receive(TIMEOUT_S)
-        assert caught.value.closed.reason is CloseReason.CANCELLED
-        near, far = await pair.open()
-        async with near:
-            pass
-        assert [payload async for payload in far] == []
 
 
 @virtual_time

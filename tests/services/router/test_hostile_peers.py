@@ -30,7 +30,6 @@ from segue_router.server import SERVICE, Router
 from tests.services.router.support.fake_worker import Job
 from tests.services.router.support.harness import Ingress, ingress_to, request, running
 from tests.support.hostile_peer import (
-    TIMEOUT_S,
     Attack,
     assert_rejected,
     frame_attacks,
@@ -39,6 +38,7 @@ from tests.support.hostile_peer import (
     prefixed,
     send_control,
     send_on_new_route,
+    send_on_route,
     truncated,
     tunnel_counters,
 )
@@ -51,7 +51,7 @@ MAX_TOKENS = 50
 @pytest.mark.slow
 async def test_invalid_input_is_counted_and_changes_nothing(soak: bool) -> None:
     rng = random.Random(55)
-    pool = {"writers_per_endpoint": 1, "reinit_interval_s": 0, "keepalive_s": 8}
+    pool = {"writers_per_endpoint": 1, "reinit_interval_s": 0}
     async with (
         running(None, timeout_s=7_200, epoch=EPOCH, pool=pool) as harness,
         ingress_to(harness.target) as attacker,
@@ -85,7 +85,7 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
         reply = replace(reply, accepted=False, reason=DeclineReason.QUEUE_FULL)
 
     def on_route(name: str, payload: bytes, *expected: str) -> Attack:
-        return Attack(name, partial(job.route.send, payload, TIMEOUT_S), expected)
+        return Attack(name, partial(send_on_route, job.route, payload), expected)
 
     def control(name: str, payload: bytes, *expected: str) -> Attack:
         return Attack(name, partial(send_control, worker.tunnels[-1], payload), expected)

@@ -111,7 +111,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                     r'segue_router_ttft_seconds_count\{tier="none"\} 1\.0',
                     r"segue_router_num_requests_waiting 0\.0",
                     r'segue_router_pool_writers\{contour="active"\} 2\.0',
-                    r'segue_router_pool_ready\{state="ready"\} 1\.0',
+                    r"segue_router_pool_map_current 1\.0",
                     r"segue_router_workers 1\.0",
                     r"segue_router_catalog_connected 1\.0",
                     r'segue_router_routes_closed_total\{peer="worker",reason="done"\} 1\.0',

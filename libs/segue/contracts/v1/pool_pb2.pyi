@@ -175,22 +175,8 @@ class PoolEndpoint(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., address: _Optional[str] = ..., cells: _Optional[_Iterable[str]] = ..., listed: _Optional[bool] = ..., vanished_ms: _Optional[int] = ..., drained: _Optional[bool] = ..., floor: _Optional[int] = ..., floor_reason: _Optional[str] = ..., active: _Optional[int] = ..., dialing: _Optional[int] = ..., failures: _Optional[int] = ..., quarantined: _Optional[bool] = ...) -> None: ...
 
 class PoolCounters(_message.Message):
-    __slots__ = ("dials", "dial_failures", "dials_stale", "flaps", "quarantines", "probes", "connects", "reconnects", "floor_switches", "generations_expired", "generations_superseded", "churn_per_writer_hour", "removals", "commits", "commits_refused", "route_ends", "dropped")
+    __slots__ = ("dials", "dial_failures", "flaps", "quarantines", "removals", "route_ends", "dropped")
     class RemovalsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: int
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
-    class CommitsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: int
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
-    class CommitsRefusedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -213,36 +199,16 @@ class PoolCounters(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     DIALS_FIELD_NUMBER: _ClassVar[int]
     DIAL_FAILURES_FIELD_NUMBER: _ClassVar[int]
-    DIALS_STALE_FIELD_NUMBER: _ClassVar[int]
     FLAPS_FIELD_NUMBER: _ClassVar[int]
     QUARANTINES_FIELD_NUMBER: _ClassVar[int]
-    PROBES_FIELD_NUMBER: _ClassVar[int]
-    CONNECTS_FIELD_NUMBER: _ClassVar[int]
-    RECONNECTS_FIELD_NUMBER: _ClassVar[int]
-    FLOOR_SWITCHES_FIELD_NUMBER: _ClassVar[int]
-    GENERATIONS_EXPIRED_FIELD_NUMBER: _ClassVar[int]
-    GENERATIONS_SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
-    CHURN_PER_WRITER_HOUR_FIELD_NUMBER: _ClassVar[int]
     REMOVALS_FIELD_NUMBER: _ClassVar[int]
-    COMMITS_FIELD_NUMBER: _ClassVar[int]
-    COMMITS_REFUSED_FIELD_NUMBER: _ClassVar[int]
     ROUTE_ENDS_FIELD_NUMBER: _ClassVar[int]
     DROPPED_FIELD_NUMBER: _ClassVar[int]
     dials: int
     dial_failures: int
-    dials_stale: int
     flaps: int
     quarantines: int
-    probes: int
-    connects: int
-    reconnects: int
-    floor_switches: int
-    generations_expired: int
-    generations_superseded: int
-    churn_per_writer_hour: float
     removals: _containers.ScalarMap[str, int]
-    commits: _containers.ScalarMap[str, int]
-    commits_refused: _containers.ScalarMap[str, int]
     route_ends: _containers.ScalarMap[str, int]
     dropped: _containers.ScalarMap[str, int]
-    def __init__(self, dials: _Optional[int] = ..., dial_failures: _Optional[int] = ..., dials_stale: _Optional[int] = ..., flaps: _Optional[int] = ..., quarantines: _Optional[int] = ..., probes: _Optional[int] = ..., connects: _Optional[int] = ..., reconnects: _Optional[int] = ..., floor_switches: _Optional[int] = ..., generations_expired: _Optional[int] = ..., generations_superseded: _Optional[int] = ..., churn_per_writer_hour: _Optional[float] = ..., removals: _Optional[_Mapping[str, int]] = ..., commits: _Optional[_Mapping[str, int]] = ..., commits_refused: _Optional[_Mapping[str, int]] = ..., route_ends: _Optional[_Mapping[str, int]] = ..., dropped: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    def __init__(self, dials: _Optional[int] = ..., dial_failures: _Optional[int] = ..., flaps: _Optional[int] = ..., quarantines: _Optional[int] = ..., removals: _Optional[_Mapping[str, int]] = ..., route_ends: _Optional[_Mapping[str, int]] = ..., dropped: _Optional[_Mapping[str, int]] = ...) -> None: ...

@@ -109,11 +109,7 @@ def _updated_policy(policy: PoolPolicy, knobs: Mapping[str, str]) -> PoolPolicy:
         return policy.updated(**{name: value.strip() for name, value in knobs.items()})
     except ValidationError as error:
         problem = error.errors()[0]
-        if problem["loc"]:
-            name = str(problem["loc"][0])
-            message = f"{name} = {problem['input']!r}: {problem['msg']}"
-        else:  # A rule that relates two knobs has no location, but its message names both.
-            message = str(problem["ctx"]["error"])
-            name = next(knob for knob in knobs if knob in message)
+        name = str(problem["loc"][0])
+        message = f"{name} = {problem['input']!r}: {problem['msg']}"
         remedy = "correct the value; nothing was changed"
         raise InvalidPolicyError(message, remedy=remedy, values={"knob": name}) from None

@@ -24,8 +24,6 @@ def policy_to_strings(policy: PoolPolicy) -> dict[str, str]:
 def _format_setting(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    if isinstance(value, tuple):
-        return ",".join(value)
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
@@ -133,19 +131,9 @@ def _counters(status: PoolStatus) -> pool_pb2.PoolCounters:
     return pool_pb2.PoolCounters(
         dials=pool.dials,
         dial_failures=pool.dial_failures,
-        dials_stale=pool.dials_stale,
         flaps=pool.flaps,
         quarantines=pool.quarantines,
-        probes=pool.probes,
-        connects=pool.connects,
-        reconnects=pool.reconnects,
-        floor_switches=pool.floor_switches,
-        generations_expired=pool.pendings_expired,
-        generations_superseded=pool.pendings_superseded,
-        churn_per_writer_hour=pool.churn_per_writer_hour,
         removals={transition.value: count for transition, count in pool.removals.items()},
-        commits=dict(pool.commits),
-        commits_refused={obstacle.value: count for obstacle, count in pool.commits_refused.items()},
         route_ends=status.route_ends,
         dropped=status.dropped,
     )

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from segue.controller import catalog_facts
 from segue.controller.wire.merging import merge_deltas
 from segue.pool.events import Notice, NoticeKind
-from segue.pool.model import Cell, Endpoint, WorkerTarget
+from segue.pool.model import Cell, Endpoint
 from segue.pool.policy import PoolPolicy
 from segue.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
 from segue.pool.readiness import Readiness
@@ -23,7 +23,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
-from segue.tunnel import Carrier, Registry, Route, Tunnel
+from segue.tunnel import Carrier, Registry, Tunnel
 from segue.tunnel.grpc_carrier import dial
 from segue_router.workers.monitor import WorkerMonitor
 
@@ -75,10 +75,6 @@ class WorkerPool:
             self._addresses.setdefault(endpoint.worker, []).append(endpoint.address)
         self.pool.observe([_to_pool_endpoint(endpoint) for endpoint in endpoints], revision)
 
-    async def bind(self, worker: str, epoch: int, payload: bytes) -> Route:
-        """Open a route to a worker process and queue `payload`. Raises the errors of `TunnelPool.bind`."""
-        return await self.pool.bind(WorkerTarget(worker, epoch), payload)
-
     def addresses(self, worker: str) -> Sequence[str]:
         """Return the worker's addresses in the endpoint map, except those that an operator has drained."""
         drained = self.pool.drained(worker)
@@ -125,5 +121,5 @@ def _to_pool_endpoint(endpoint: catalog_facts.Endpoint) -> Endpoint:
 
 
 def _cell_name(fingerprint: str, zone: str) -> Cell:
-    """Return the name of a model in a zone, in the format of the `required_cells` setting."""
+    """Return the name of a model in a zone, as GetPool and `/readyz` show it."""
     return f"{fingerprint}@{zone}"

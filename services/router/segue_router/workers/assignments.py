@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 
@@ -29,7 +29,8 @@ from segue.controller.router.effects import CloseRoute, SendCancel, SendOffer
 from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
 from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
-from segue.pool.pool import GoDirectError, PoolError
+from segue.pool.model import WorkerTarget
+from segue.pool.pool import PoolClosingError, TunnelPool
 from segue.service.logs import get_logger
 from segue.tunnel import (
     ChannelFullError,
@@ -40,6 +41,7 @@ from segue.tunnel import (
     TooManyRoutesError,
 )
 from segue_router.clock import Spawn, now_ms
+from segue_router.no_coverage import NoCoverageHandler
 from segue_router.tracing import RequestSpans
 from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder
@@ -48,9 +50,6 @@ _CANCEL_LINGER_S = 5.0
 _SETTLE_S = 0.1
 
 log = get_logger(__name__)
-
-OpenRoute = Callable[[str, int, bytes], Awaitable[Route]]
-"""Opens a route to (worker id, epoch) and sends its first payload. `WorkerPool.bind` implements it."""
 
 
 @dataclass(eq=False)
@@ -85,7 +84,8 @@ class Assignments:
         fleet: Fleet,
         spans: RequestSpans,
         feed: Callable[[RouterEvent], None],
-        open_route: OpenRoute,
+        pool: TunnelPool,
+        no_coverage: NoCoverageHandler,
         direct_calls: DirectCalls,
         spawn: Spawn,
         heartbeat_order: HeartbeatOrder,
@@ -95,7 +95,8 @@ class Assignments:
         self._fleet = fleet
         self._spans = spans
         self._feed = feed
-        self._open_route = open_route
+        self._pool = pool
+        self._no_coverage = no_coverage
         self._direct_calls = direct_calls
         self._spawn = spawn
         self._heartbeat_order = heartbeat_order
@@ -147,10 +148,12 @@ class Assignments:
         try:
             if assignment.closed.is_set():
                 return
-            assignment.route = await self._open_route(assignment.worker, offer.epoch, self._codec.encode(offer))
-        except GoDirectError:
-            await self._relay_direct_call(assignment, offer)
-        except (PoolError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
+            target = WorkerTarget(assignment.worker, offer.epoch)
+            if self._no_coverage.needs_direct_call(target):
+                await self._relay_direct_call(assignment, offer)
+                return
+            assignment.route = await self._pool.bind(target, self._codec.encode(offer))
+        except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))
         except EncodingError as error:
             log.error("offer cannot be encoded", request_id=offer.assignment.request_id, exc_info=error)

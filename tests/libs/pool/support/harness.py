@@ -2,37 +2,55 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
+from unittest.mock import patch
 
 import grpc.aio
 
+from segue.pool.inventory import Contour
 from segue.pool.model import Endpoint
 from segue.pool.policy import FloorMode, PoolPolicy
 from segue.pool.pool import Hooks, TunnelPool, Writer, WriterLoss
-from segue.tunnel import Carrier, Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
+from segue.tunnel import (
+    Carrier,
+    Closed,
+    CloseReason,
+    Handlers,
+    Registry,
+    Route,
+    RouteClosedError,
+    Side,
+    Tunnel,
+    TunnelConfig,
+)
 from segue.tunnel.grpc_carrier import Context, dial, serve_tunnel
-from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until
+from tests.libs.tunnel.support.callbacks import callback_failures
+from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, concatenate, until, until_done
 from tests.support.attach_server import SERVICE, attach_server
 
-# A fixed number of tunnels, no periodic swaps and fast reconnects.
-TEST_POLICY = PoolPolicy(
-    floor_mode=FloorMode.STATIC,
-    reinit_interval_s=0,
-    keepalive_s=0.2,
-    keepalive_jitter_s=0.05,
-    fast_retry_s=0.05,
-    reconnect_min_s=0.05,
-    reconnect_max_s=0.1,
-    flap_s=0,
-    map_coalesce_s=0.02,
-    endpoint_grace_s=0.3,
-    no_coverage_wait_s=TIMEOUT_S,
-    connect_timeout_s=TIMEOUT_S,
-    partial_after_s=0.2,
-    recovery_grace_s=0,
-)
+# A fixed number of tunnels and no periodic swaps.
+TEST_POLICY = PoolPolicy(floor_mode=FloorMode.STATIC, reinit_interval_s=0, endpoint_grace_s=0.3)
+
+
+@contextmanager
+def short_timers() -> Iterator[None]:
+    """Make the pool react quickly, and keep a slow machine or a test's restarts from counting against an endpoint."""
+    with (
+        patch.multiple("segue.pool.refill", FAST_RETRY_S=0.05, RECONNECT_MIN_S=0.05, FLAP_S=0),
+        patch.multiple("segue.pool.refill", RECONNECT_MAX_S=0.1, OUTAGE_RECONNECT_MAX_S=0.1),
+        patch("segue.pool.endpoints.MAP_COALESCE_S", 0.02),
+        patch("segue.pool.floor.RECOVERY_GRACE_S", 0),
+        patch("segue.pool.pool.CONNECT_TIMEOUT_S", TIMEOUT_S),
+    ):
+        yield
+
+
+def published(pool: TunnelPool) -> list[Writer]:
+    """Return the pool's tunnels that have not ended."""
+    return list(pool._writers.values())
 
 
 class EchoWorker:
@@ -106,7 +124,7 @@ class EchoWorker:
                 route.close(CloseReason.DONE)
                 return
             route.post(payload)
-            async for message in route:
+            async for message in until_done(route):
                 if message == b"bye":
                     route.close(CloseReason.DONE)
                     return
@@ -122,7 +140,6 @@ class HookRecorder:
     lost: list[tuple[Writer, WriterLoss]] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
     crashes: list[BaseException] = field(default_factory=list)
-    dropped: list[int] = field(default_factory=list)
     closes: dict[int, list[Closed]] = field(default_factory=dict)
 
     def on_closed(self, route: Route, closed: Closed) -> None:
@@ -133,7 +150,6 @@ class HookRecorder:
             merge=concatenate,
             on_writer_lost=lambda writer, loss: self.lost.append((writer, loss)),
             on_notice=lambda notice: self.notices.append(notice.kind.value),
-            on_route_dropped=lambda conn_id, _reason: self.dropped.append(conn_id),
             crashed=self.crashes.append,
         )
 
@@ -168,6 +184,9 @@ class Harness:
     def active(self, worker: EchoWorker) -> int:
         return sum(view.active for view in self.pool.status().pool.endpoints if view.key.worker == worker.name)
 
+    def active_by_family(self) -> Counter[str]:
+        return Counter(view.family for view in self.pool.status().pool.writers if view.contour is Contour.ACTIVE)
+
     async def assert_no_leaks(self) -> None:
         await self.registry.wait_idle(TIMEOUT_S)
         status = self.pool.status()
@@ -183,6 +202,7 @@ async def running_pool(
     hosts: tuple[str, ...] = ("127.0.0.1",),
     observed: bool = True,
     registry: Registry | None = None,
+    config: TunnelConfig = TOLERANT,
     **changes: object,
 ) -> AsyncIterator[Harness]:
     """Start `count` workers and a pool. `changes` override the policy, and `observed` publishes the endpoint map."""
@@ -193,21 +213,15 @@ async def running_pool(
         for worker in workers:
             await worker.start()
         try:
-            async with registry:
-                pool = TunnelPool(
-                    registry,
-                    dial_endpoint,
-                    events.hooks(),
-                    policy.updated(**changes),
-                    config=TOLERANT,
-                    rng=random.Random(7),
-                )
-                async with pool:
+            with short_timers(), callback_failures() as failures:
+                policy = policy.updated(**changes)
+                pool = TunnelPool(registry, dial_endpoint, events.hooks(), policy, config=config, rng=random.Random(7))
+                async with registry, pool:
                     harness = Harness(pool, registry, workers, events)
                     if observed:
                         harness.observe_all()
                     yield harness
-                assert not events.crashes
+            assert not events.crashes and not failures.called
         finally:
             for worker in workers:
                 await worker.kill()

@@ -42,9 +42,12 @@ class InvariantChecker:
             if (entry := core.endpoints.get(record.key)) is not None and entry.leaving
         }
         phases = dict(core.replacements.phases())
+        assessment = core.assess_pending() if isinstance(event, CommitGeneration) else None
         effects = handle()
         if isinstance(event, CommitGeneration):
             self.check_atomic_commit(event, generation, was_draining)
+            if core.generations.active != generation:
+                assert assessment is not None and assessment.obstacle is CommitObstacle.NONE
         if not isinstance(event, BeginShutdown | DrainWorker | SetPolicy):
             lost = leaving | ({event.writer} if isinstance(event, WriterEnded) else set())
             # This applies to all tunnels of the endpoint.
@@ -65,7 +68,7 @@ class InvariantChecker:
         assert usage.cleanups == 0
         assert usage.permits == usage.routes, "a permit leaked"
         assert usage.bindings == usage.routes, "a binding leaked"
-        assert registry.counters.handler_errors == 0, "an invariant was violated while a route was cleaned up"
+        assert not self.sim.cleanup_errors, "an invariant was violated while a route was cleaned up"
 
     def check_route_counts(self) -> None:
         """Assert that the core and the registry agree on each writer's number of routes."""
@@ -125,7 +128,6 @@ class InvariantChecker:
         for record in core.inventory:
             if record.live and record.contour is not Contour.DRAINING:
                 assert record.generation in (event.key.generation, pending_after), "left behind by a commit"
-        assert core.generations.refused[CommitObstacle.NONE] == 0
 
     def check_retiring(self, before: dict[WriterId, ReplacementPhase]) -> None:
         """Assert that a Retiring writer stays Retiring and accepts no routes."""

@@ -25,7 +25,7 @@ from segue.pool.events import (
     WriterEnded,
 )
 from segue.pool.inventory import Contour, WriterRecord
-from segue.pool.model import Endpoint, EndpointKey, Target, WriterId
+from segue.pool.model import Endpoint, EndpointKey, WorkerTarget, WriterId
 from segue.pool.policy import PoolPolicy
 from segue.tunnel import ChannelLimits, Closed, CloseReason, Registry, Route, TunnelEntry
 from segue.tunnel.channel import PutResult
@@ -102,6 +102,10 @@ class Simulation:
         self.recent_effects: list[Effects] = []
         self.notices: Counter[str] = Counter()
         self.closed_writers: list[WriterId] = []
+        self.refused_writers: list[WriterId] = []
+        self.connects = 0
+        self.probes = 0
+        self.cleanup_errors: list[Exception] = []  # The registry only logs what `on_closed` raises.
         self.around_event: Callable[[PoolEvent, Callable[[], Effects]], Effects] = lambda _event, handle: handle()
         self.auto_commit = True
         self.cancel_s = 0.0  # How long a cancelled dial keeps running.
@@ -168,6 +172,7 @@ class Simulation:
         for dial in effects.dials:
             self.dials[dial.writer] = dial.endpoint
             self.after(self.latency_s, lambda writer=dial.writer: self.finish_dial(writer))
+        self.probes += len(effects.probes)
         for probed in effects.probes:
             self.after(
                 self.latency_s,
@@ -196,7 +201,9 @@ class Simulation:
         self.registry.attach(entry)
         self.tunnels[writer] = FakeTunnel(self, writer, entry, target)
         effects = self.feed(Connected(writer))
+        self.connects += 1
         if writer in effects.refused:
+            self.refused_writers.append(writer)
             self.registry.detach(self.tunnels.pop(writer).entry, LOST, self.now)
 
     def abandon_dial(self, writer: WriterId) -> None:
@@ -224,7 +231,7 @@ class Simulation:
 
     # --- routes ---
 
-    def bind(self, target: Target) -> Session | None:
+    def bind(self, target: WorkerTarget) -> Session | None:
         """Open a route as `TunnelPool.bind` does, or return None if there is no writer."""
         candidates = self.core.candidates(target, lambda writer: len(self.tunnels[writer].entry.routes))
         if not candidates:
@@ -237,13 +244,15 @@ class Simulation:
         session = Session(route, tunnel)
         route.on_closed = lambda _route, closed: self._closed(session, closed)
         self.sessions.append(session)
-        self.core.selector.record_choice(target, writer)
         self.feed(RouteBound(writer))
         return session
 
     def _closed(self, session: Session, closed: Closed) -> None:
         session.closes.append(closed)
-        self.feed(RouteUnbound(session.tunnel.writer_id))
+        try:
+            self.feed(RouteUnbound(session.tunnel.writer_id))
+        except Exception as error:
+            self.cleanup_errors.append(error)
 
     def finish(self, session: Session, reason: CloseReason = CloseReason.DONE) -> None:
         """Close a route from the worker's side."""
@@ -284,3 +293,4 @@ class Simulation:
         usage = self.registry.snapshot()
         assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
         assert self.core.inventory.bound() == 0
+        assert not self.cleanup_errors

@@ -19,6 +19,7 @@ from segue.tunnel import (
     Merge,
     Registry,
     Route,
+    RouteClosedError,
     Side,
     Tunnel,
     TunnelConfig,
@@ -57,6 +58,16 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.001)
 
 
+async def until_done(route: Route) -> AsyncIterator[bytes]:
+    """Yield the route's payloads. Raises RouteClosedError unless the route ends with DONE."""
+    try:
+        while True:
+            yield await route.receive()
+    except RouteClosedError as error:
+        if error.closed.reason is not CloseReason.DONE:
+            raise
+
+
 def concatenate(first: bytes, second: bytes) -> bytes | None:
     """Merge two payloads by joining them."""
     return first + second
@@ -73,7 +84,6 @@ class TunnelEnd:
     controls: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)
     # Every `on_closed` notification, by conn_id.
     closes: dict[int, list[Closed]] = field(default_factory=dict)
-    dropped: list[tuple[int, CloseReason]] = field(default_factory=list)
     lost: list[Closed] = field(default_factory=list)
 
     def on_closed(self, route: Route, closed: Closed) -> None:
@@ -88,7 +98,6 @@ class TunnelEnd:
             merge=merge,
             accept=self.accept if accepts else None,
             on_control=lambda _tunnel, payload: self.controls.put_nowait(payload),
-            on_route_dropped=lambda conn_id, reason: self.dropped.append((conn_id, reason)),
             on_tunnel_lost=lambda _tunnel, closed: self.lost.append(closed),
         )
 

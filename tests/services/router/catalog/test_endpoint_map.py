@@ -7,18 +7,23 @@ import pytest
 from segue.controller.protocol import CompletedDelivery
 from segue.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, scripted_worker
-from tests.services.router.support.harness import eventually, request, running
+from tests.services.router.support.harness import Harness, eventually, request, running
+
+
+def refuses_empty_map(harness: Harness) -> bool:
+    refused_s = harness.router.workers.pool.status().pool.map.empty_refused_s
+    return refused_s is not None and harness.metric("pool_map_current") == 0
 
 
 async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
     async with running(Job.run) as harness:
         worker = harness.worker
         await harness.catalog.remove("w0")
-        await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") > 0, "an empty map is not taken")
+        await eventually(lambda: refuses_empty_map(harness), "an empty map is not taken")
         assert harness.router.endpoints.endpoints == ()
         await (await harness.ingress.submit()).completed(4)
         await harness.catalog.put(worker.endpoint)
-        await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") == 0, "listed again")
+        await eventually(lambda: harness.metric("pool_map_current") == 1, "listed again")
         await (await harness.ingress.submit()).completed(4)
         assert len(worker.tunnels) == 2 and not any(tunnel.closed for tunnel in worker.tunnels)
 
@@ -126,7 +131,7 @@ async def test_unreachable_worker_is_redialed() -> None:
     async with running() as harness, scripted_worker("late", Job.run) as late:
         await late.kill()
         await harness.catalog.put(late.endpoint)
-        await eventually(lambda: harness.metric("pool_dials_total") >= 3, "several dials")
+        await eventually(lambda: harness.metric("pool_dial_failures_total") >= 3, "several dials")
         stream = await harness.ingress.submit()
         await late.start()
         assert isinstance(await stream.end(), CompletedDelivery)
@@ -147,10 +152,10 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
         # The catalog returns with an empty map.
         endpoint = harness.catalog.endpoints.pop("w0")
         await harness.catalog.start()
-        await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") > 0, "empty map")
+        await eventually(lambda: refuses_empty_map(harness), "empty map")
         await waiting.completed(4)
         await harness.catalog.put(endpoint)
-        await eventually(lambda: harness.metric("pool_map_empty_refused_seconds") == 0, "listed again")
+        await eventually(lambda: harness.metric("pool_map_current") == 1, "listed again")
         assert len(harness.worker.tunnels) == 2 and not any(tunnel.closed for tunnel in harness.worker.tunnels)
 
 

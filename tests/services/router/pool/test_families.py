@@ -21,9 +21,15 @@ from tests.support.attach_server import attach_server
 SETTINGS = {
     "offer_timeout_ms": 20_000,
     "max_worker_losses": 1,
-    "pool": {"pick_mode": "round-robin", "flap_s": 0, "quarantine_s": 0.2},
+    "pool": {"quarantine_s": 0.2},
 }
 LOOPBACK = {"ipv4": "127.0.0.1", "ipv6": "[::1]"}
+
+
+@pytest.fixture(autouse=True)
+def no_flaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a test's restarts from quarantining an endpoint."""
+    monkeypatch.setattr("segue.pool.refill.FLAP_S", 0)
 
 
 class DualStackWorker(ScriptedWorker):
@@ -79,12 +85,19 @@ def active(harness: Harness) -> Counter[str]:
     return Counter(view.family for view in writers if view.contour is Contour.ACTIVE)
 
 
+def routes(harness: Harness) -> dict[str, int]:
+    """Count the open routes by address family."""
+    writers = harness.router.workers.pool.status().pool.writers
+    return {family: sum(view.bound for view in writers if view.family == family) for family in LOOPBACK}
+
+
 @pytest.mark.parametrize("lost", ["ipv4", "ipv6"])
 async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost: str) -> None:
     async with running(**SETTINGS) as harness, dual_stack_worker(harness) as worker:
         assert not (await harness.pool()).missing
         streams = []
-        for _ in range(8):
+        # Tunnels are chosen at random, so start requests until each family has some.
+        while min((on_family := routes(harness))[family] for family in LOOPBACK) < 2:
             stream = await harness.ingress.submit(request(8, 6))
             job = await worker.next()
             job.accept()
@@ -92,7 +105,7 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
             await stream.until(1)
             streams.append((stream, job))
         await worker.close(lost)
-        resumed = [await worker.next() for _ in range(4)]  # Round robin put half of the requests on each family.
+        resumed = [await worker.next() for _ in range(on_family[lost])]
         assert all(job.index == 1 for job in resumed)
         resumed_ids = {job.offer.request.request_id for job in resumed}
         await eventually(lambda: harness.metric("pool_missing_cell_families") == 1, "a cell-family is missing")

@@ -16,8 +16,14 @@ from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
 from tests.support.certificates import Pki
 
-SETTINGS = {"offer_timeout_ms": 20_000, "pool": {"pick_mode": "round-robin", "flap_s": 0}}
-"""Offers do not time out on a busy machine, tunnels are used in order, and restarts cause no quarantine."""
+SETTINGS = {"offer_timeout_ms": 20_000}
+"""Offers do not time out on a busy machine."""
+
+
+@pytest.fixture(autouse=True)
+def no_flaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a test's restarts from quarantining an endpoint."""
+    monkeypatch.setattr("segue.pool.refill.FLAP_S", 0)
 
 
 @pytest.fixture(scope="module")

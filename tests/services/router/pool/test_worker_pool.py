@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -24,8 +25,8 @@ from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, eventually, request, running, status
 
-SETTINGS = {"offer_timeout_ms": 20_000, "pool": {"pick_mode": "round-robin"}}
-"""Offers do not time out on a busy machine, and a worker's tunnels are used in a predictable order."""
+SETTINGS = {"offer_timeout_ms": 20_000}
+"""Offers do not time out on a busy machine."""
 
 
 async def set_policy(harness: Harness, **knobs: str) -> Any:
@@ -64,7 +65,7 @@ async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
         broken = tunnel_of(worker, streams[0][1])
         affected = [(stream, job) for stream, job in streams if tunnel_of(worker, job) is broken]
         unaffected = [pair for pair in streams if pair not in affected]
-        assert len(affected) == len(unaffected) == 2, "the tunnels are taken in turn"
+        assert len(affected) == len(unaffected) == 2, "each request takes the less loaded tunnel"
         broken.close(CloseReason.PEER_LOST)
         resumed = [await worker.next() for _ in affected]
         assert all(job.index == 1 for job in resumed)
@@ -251,7 +252,7 @@ async def swap_tunnels(harness: Harness) -> None:
     before = (await harness.pool()).generation
     response = await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
     assert response.generation > before
-    await eventually(lambda: harness.metric("pool_generation") >= response.generation, "committed")
+    await eventually(lambda: harness.router.workers.pool.status().pool.generation >= response.generation, "committed")
 
 
 async def test_a_swap_lets_routes_drain() -> None:
@@ -287,31 +288,44 @@ async def test_swap_with_close_covered_resumes_requests() -> None:
         assert (await harness.pool()).policy["close_covered"] == "true"
 
 
+async def test_metrics_report_a_generation_that_cannot_be_committed() -> None:
+    async with running(None) as harness, scripted_worker("late") as late:
+        await late.kill()
+        await set_policy(harness, stale_mode="never")
+        await harness.catalog.put(
+            registration_pb2.Endpoint(worker="late", epoch=1, address=late.endpoint.address, models=["another model"])
+        )
+        await eventually(lambda: harness.metric("pool_pending_writers", state="missing") == 2, "a pending generation")
+        await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
+        await eventually(lambda: harness.metric("pool_pending_writers", state="connected") == 2, "new tunnels to w0")
+        assert harness.metric("pool_writers", contour="warm") == 2 and harness.metric("pool_orphan_warm") == 0
+        assert harness.metric("pool_missing_cell_families") == 1 and harness.metric("pool_map_current") == 0
+        assert harness.metric("pool_pending_seconds") > 0
+
+
 async def test_set_pool_policy_is_live_and_atomic() -> None:
     async with running(None, **SETTINGS) as harness:
         await wait_connected(harness)
         ((stream, job),) = await start_streams(harness, harness.worker, 1)
-        response = await set_policy(harness, writers_per_endpoint="4", stale_mode="never", required_cells="a@z, b@z")
-        assert response.policy["writers_per_endpoint"] == "4" and response.policy["required_cells"] == "a@z,b@z"
+        response = await set_policy(harness, writers_per_endpoint="4", stale_mode="never")
+        assert response.policy["writers_per_endpoint"] == "4" and response.policy["stale_mode"] == "never"
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "four tunnels")
         job.finish()
         assert (await stream.completed(6)).served.attempts == 1
         for knobs, expected in (
             ({"writers_per_endpiont": "2"}, "writers_per_endpoint"),
             ({"stale_mode": "sometimes"}, "ttl"),
-            ({"probes": "maybe"}, "boolean"),
-            ({"pick_sample": "1.5"}, "integer"),
-            ({"idle_s": "soon"}, "a number"),
-            ({"idle_s": "nan"}, "idle_s"),
-            ({"reconnect_max_s": "0.1"}, "must be at most reconnect_max_s"),
-            ({"writers_per_endpoint": "3", "hold_max": "-1"}, "hold_max"),
+            ({"serve_partial": "maybe"}, "boolean"),
+            ({"shadow_writers": "1.5"}, "integer"),
+            ({"drain_ttl_s": "soon"}, "a number"),
+            ({"drain_ttl_s": "nan"}, "drain_ttl_s"),
+            ({"writers_per_endpoint": "3", "max_connections": "-1"}, "max_connections"),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await set_policy(harness, **knobs)
             assert status(caught) is grpc.StatusCode.INVALID_ARGUMENT and expected in (caught.value.details() or "")
             assert read_error(caught.value).values["knob"] in knobs
         assert (await harness.pool()).policy["writers_per_endpoint"] == "4"
-        await set_policy(harness, required_cells="")
 
 
 async def test_get_pool_reports_tunnels_endpoints_and_policy() -> None:
@@ -377,8 +391,9 @@ async def test_request_without_a_tunnel_fails_as_unavailable(knobs: dict[str, An
         assert len(harness.router.uncovered) == 0 and harness.metric("uncovered_refused_total") == 1
 
 
-async def test_hold_max_limits_held_requests() -> None:
-    async with running(pool={"no_coverage_wait_s": TIMEOUT_S, "hold_max": 2}) as harness:
+async def test_held_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_router.no_coverage.MAX_HELD", 2)
+    async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
         await eventually(lambda: len(harness.router.uncovered) == 2, "held")
         end = await (await harness.ingress.submit()).end()
@@ -399,6 +414,24 @@ async def test_held_request_runs_when_a_worker_appears() -> None:
         await stream.completed(4)
 
 
+async def test_offer_waits_for_a_tunnel_until_it_times_out() -> None:
+    async with running(None) as harness:
+        ((first, job),) = await start_streams(harness, harness.worker, 1)  # Its route keeps the worker connected.
+        pool = harness.router.workers.pool
+        with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
+            pool.drain("w0")
+            second = await harness.ingress.submit()
+            await eventually(lambda: harness.metric("pool_routes", state="held") == 1, "the offer waits")
+        harness.router.monitor.update_routable(pool)
+        harness.expire_offer()
+        await eventually(lambda: harness.router.machine.waiting == 1, "the request is queued instead")
+        await eventually(lambda: harness.metric("pool_routes", state="held") == 0, "the offer has stopped waiting")
+        second.cancel()
+        await second.end()
+        job.finish()
+        await first.completed(6)
+
+
 async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
     async with (
         direct_only_worker() as (worker, address),
@@ -414,6 +447,12 @@ async def test_direct_call_bypasses_the_pool_and_can_be_resumed() -> None:
         assert (end.served.workers, end.served.attempts) == (("w9",), 2)
         assert [len(message.request.tokens) for message in worker.requests] == [8, 10]
         assert harness.metric("direct_calls_total") == 2
+
+
+async def test_direct_mode_uses_a_tunnel_if_there_is_one() -> None:
+    async with running(Job.run, pool={"no_coverage": "direct"}) as harness:
+        await (await harness.ingress.submit()).completed(4)
+        assert len(harness.worker.jobs) == 1
 
 
 async def test_direct_call_skips_a_drained_worker() -> None:
@@ -471,7 +510,7 @@ def test_policy_is_read_from_the_config_table(tmp_path: Path) -> None:
     assert settings.pool == PoolPolicy(writers_per_endpoint=3, floor_mode="static")
 
 
-@pytest.mark.parametrize("line", ["idle_writers_per_endpoint = 3", "hold_max = -1", "no_such_key = 1"])
+@pytest.mark.parametrize("line", ["min_fresh_ratio = 2", "max_connections = -1", "no_such_key = 1"])
 def test_invalid_config_table_names_the_key(tmp_path: Path, line: str) -> None:
     with pytest.raises(SettingsError, match=line.split()[0]):
         load_with_pool_table(tmp_path, line)

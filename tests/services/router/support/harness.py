@@ -298,7 +298,6 @@ async def running(
             "offer_timeout_ms": 60_000,
             "lookup_budget_ms": 10_000,
             **overrides,
-            "pool": {"keepalive_s": 0.4, "keepalive_jitter_s": 0.1, **overrides.get("pool", {})},
         }
         settings = RouterSettings(**fields)
         service = Service(settings, await stack.enter_async_context(asyncio.TaskGroup()))

@@ -28,6 +28,7 @@ from tests.support.hostile_peer import (
     prefixed,
     send_control,
     send_on_new_route,
+    send_on_route,
     truncated,
     tunnel_counters,
 )
@@ -74,7 +75,7 @@ def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) ->
         return worker_pb2.TunnelMessage(offer=to_proto(altered)).SerializeToString()
 
     def on_route(name: str, payload: bytes, *expected: str) -> Attack:
-        return Attack(name, partial(exchange.route.send, payload, TIMEOUT_S), expected)
+        return Attack(name, partial(send_on_route, exchange.route, payload), expected)
 
     def control(name: str, payload: bytes, *expected: str) -> Attack:
         return Attack(name, partial(send_control, attacker, payload), expected)

@@ -149,7 +149,8 @@ async def test_the_deltas_of_one_step_share_a_frame() -> None:
         while not worker.interpreter.idle:
             await worker.engine.step()
         await asyncio.gather(*(exchange.finish() for exchange in exchanges))
-        assert sum(len(exchange.deltas) for exchange in exchanges) > 2 * worker.attach.counters.frames_sent
+        frames = router.tunnel._reader.sequence.last
+        assert sum(len(exchange.deltas) for exchange in exchanges) > 2 * frames
 
 
 async def test_a_slow_reader_misses_no_token() -> None:
