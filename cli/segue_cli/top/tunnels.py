@@ -1,9 +1,4 @@
-"""Render a router's GetPool response for `segue top --tunnels`: a summary, endpoints, tunnels and traffic counters.
-
-A *writer* is one tunnel to a worker, its *contour* is its state (Warm, Active or Draining), and a *route* is one
-request on it. A *cell* is one model in one zone, a *family* is IPv4 or IPv6, and an endpoint's *floor* is its target
-number of writers. A *generation* is a set of tunnels that replaces the previous set in one step.
-"""
+"""Render a router's GetPool response for `segue top --tunnels`: a summary, endpoints, tunnels and traffic counters."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The tunnel pool's state machine. It takes an event and the time, returns effects, and performs no I/O.
 
-The pool keeps tunnels (*writers*) to worker endpoints so that every *cell* (a model in a zone) stays reachable. Each
-endpoint has a target number of writers, its *floor*. A writer's state, its *contour*, goes from Warm to Active to
-Draining, and a *generation* replaces many writers at once.
+The pool keeps writers open to worker endpoints so that every cell stays reachable. It fills each endpoint up to its
+floor, moves each writer from Warm to Active to Draining, and swaps generations.
 
 The machine is level-triggered, like a Kubernetes controller. An event updates only the state that it is about. Then
 `_reconcile` compares the whole state with the policy, in the same order of steps for every event. Opening and closing

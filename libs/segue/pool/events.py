@@ -1,10 +1,7 @@
 """The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `core.PoolCore`.
 
-A *writer* is one pooled tunnel, and to *bind* is to open a route (one request) on it. The *publication guard* is the
-set of locks that `TunnelPool` holds while it adds a writer or commits a new generation of writers.
-
-A *generation* is a set of writers that replaces the previous set in one step; it is unrelated to generating tokens.
-The *floor* is the number of writers that an endpoint should have.
+The *publication guard* is the set of locks that `TunnelPool` holds while it adds a writer or commits a new generation
+of writers.
 """
 
 from __future__ import annotations

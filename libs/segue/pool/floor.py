@@ -1,8 +1,8 @@
-"""Compute the *floor*: the number of writers (tunnels) that each worker endpoint should have right now.
+"""Compute the *floor*: the number of writers that each worker endpoint should have right now.
 
-In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `IDLE_WRITERS` once all of
-the endpoint's cells (a model in a zone) have had no traffic for `IDLE_S`, and it rises again with the next request.
-After rising, it stays up for `RECOVERY_GRACE_S`, so that intermittent load does not cause reconnects.
+In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to `IDLE_WRITERS` once all of the
+endpoint's cells have had no traffic for `IDLE_S`, and it rises again with the next request. After rising, it stays up
+for `RECOVERY_GRACE_S`, so that intermittent load does not cause reconnects.
 
 Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. The minimum
 takes priority over the cap. Times are the caller's monotonic seconds.

@@ -1,4 +1,4 @@
-"""Generations: switch the pool atomically from one set of writers (tunnels) to the next.
+"""Generations: switch the pool atomically from one set of writers to the next.
 
 A new generation is requested when the endpoint map changes, by an operator, or periodically. It is *pending* while its
 writers are dialed and is *committed* in one step once they cover enough of the map. The old writers then drain. At most
@@ -7,8 +7,8 @@ one generation is pending, and further requests for the same map join it.
 A writer is *fresh* if it counts towards the pending generation's coverage. If only the map changed, Active writers to
 unchanged endpoints are fresh too, so adding or removing a worker does not disturb the others.
 
-Coverage is counted per endpoint and per *group*: the endpoints of one cell (a model in a zone) that share an address
-family. `PoolCore` applies the commit to the writers. Times are the caller's monotonic seconds.
+Coverage is counted per endpoint and per *group*: the endpoints of one cell that share an address family. `PoolCore`
+applies the commit to the writers. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

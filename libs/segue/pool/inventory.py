@@ -6,10 +6,9 @@ A writer's *contour* is its lifecycle state, and it only moves forward:
     Active    Accepts new routes.
     Draining  Accepts no new routes, except as a fallback. Open routes continue.
 
-`TRANSITIONS` lists every allowed change. *Coverage* is the number of writers that can accept a route, counted per cell
-(a model in a zone), per cell and address family, and per endpoint. Times are the caller's monotonic seconds.
+`TRANSITIONS` lists every allowed change. *Coverage* is the number of writers that can accept a route, counted per cell,
+per cell and address family, and per endpoint. Times are the caller's monotonic seconds.
 
-A *generation* is a set of writers that replaces the previous set in one step; it is unrelated to generating tokens.
 A writer is *published* when it is added to the inventory.
 """
 

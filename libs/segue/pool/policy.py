@@ -1,7 +1,6 @@
 """The tunnel pool's settings: the router's `[router.pool]` config table, which SetPoolPolicy changes at run time.
 
-A *writer* is one tunnel to a worker endpoint, a *route* is one request on a tunnel, and a *cell* is the set of
-endpoints that serve one model in one zone. Names that end in `_s` are in seconds.
+Names that end in `_s` are in seconds.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decide whether the tunnel pool accepts traffic: readiness and shutdown.
 
-The pool is ready once every cell (a model in a zone) has `survivability_min` writers (tunnels). It does not
-wait for the full target count. With `serve_partial`, it is also ready while only some cells are covered, except during
-the first `PARTIAL_AFTER_S` of startup. Times are the caller's monotonic seconds.
+The pool is ready once every cell has `survivability_min` writers. It does not wait for the full target count. With
+`serve_partial`, it is also ready while only some cells are covered, except during the first `PARTIAL_AFTER_S` of
+startup. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

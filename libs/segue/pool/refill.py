@@ -1,12 +1,10 @@
-"""Refill: pace the dials that bring each worker endpoint up to its target number of writers (tunnels).
+"""Refill: pace the dials that bring each worker endpoint up to its target number of writers.
 
 A failing endpoint is first retried quickly, then with exponential backoff, and finally quarantined. It is also
-quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell (a
-model in a zone) cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
+quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell
+cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
 
 This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
-
-A *generation* is a set of tunnels that replaces the previous set in one step.
 """
 
 from __future__ import annotations

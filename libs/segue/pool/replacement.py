@@ -1,4 +1,4 @@
-"""Replace a single writer (a pooled tunnel) without a gap in service.
+"""Replace a single writer without a gap in service.
 
 `Rotation` chooses the writer to replace, called the *victim*. `Replacements` tracks it through three phases:
 

@@ -1,4 +1,4 @@
-"""Choose which of the pool's writers (tunnels) carries a new route (request).
+"""Choose which of the pool's writers carries a new route.
 
 The result is a ranking, so that the caller can try the next writer if a send queue is full. Active writers rank above
 draining fallbacks, and healthy writers above degraded ones. Within such a tier, the less loaded of two random writers

@@ -1,8 +1,6 @@
 """An immutable snapshot of the tunnel pool's state, used by metrics, the GetPool RPC and tests.
 
-A *writer* is one pooled tunnel, its *contour* is Warm, Active or Draining, and a *cell* is one model in one zone.
-Fields that end in `_s` are durations in seconds. A *floor* is an endpoint's target number of writers. A *generation* is
-a set of tunnels that replaces the previous set in one step.
+Fields that end in `_s` are durations in seconds.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ two token deltas into one), which preserves order and content. Congestion ends o
 down to half the watermark. If merging could end it, a stalled consumer would never be detected.
 
 When `put` refuses a payload, the caller must drop the whole route, so that a stream never has a gap.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
 """
 
 import enum

@@ -1,7 +1,4 @@
-"""Limits and timeouts of a tunnel. Sizes are in bytes and times in seconds.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
-"""
+"""Limits and timeouts of a tunnel. Sizes are in bytes and times in seconds."""
 
 from dataclasses import dataclass, field
 

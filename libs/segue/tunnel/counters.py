@@ -1,7 +1,4 @@
-"""Counts of dropped messages and of closed routes and tunnels, which the router exports to Prometheus.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
-"""
+"""Counts of dropped messages and of closed routes and tunnels, which the router exports to Prometheus."""
 
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """Close reasons and exceptions of the tunnel library.
 
 `FrameKind` and `CloseReason` mirror the enums in `segue/v1/tunnel.proto`, which documents each value.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
 """
 
 import enum

@@ -2,9 +2,6 @@
 
 The reader never waits for a consumer. If a route's buffer refuses a payload, that route is dropped and the others
 continue. A payload for an unknown route either opens a new route or is answered with a single close.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share. The *writer* is the
-same tunnel's sending task.
 """
 
 from collections import OrderedDict
@@ -21,7 +18,7 @@ from .health import Health
 from .registry import TunnelEntry
 from .route import Route
 from .sequence import ReceiveSequence
-from .writer import Writer
+from .writer import WriterTask
 
 # Enum member lookup is slow enough to matter once per payload.
 _STORED, _MERGED = PutResult.STORED, PutResult.MERGED
@@ -74,7 +71,7 @@ class Reader:
         counters: Counters,
         health: Health,
         entry: TunnelEntry,
-        writer: Writer,
+        writer: WriterTask,
         tunnel: Dispatcher,
     ) -> None:
         self._carrier = carrier

@@ -17,7 +17,7 @@ from typing import Protocol
 from .channel import Channel, Merge, PutResult
 from .config import ChannelLimits
 from .errors import ChannelFullError, Closed, CloseReason, RouteClosedError, TunnelClosedError
-from .writer import Writer
+from .writer import WriterTask
 
 OnClosed = Callable[["Route", Closed], None]
 # Receives the buffered payloads, oldest first. A final call with an empty list signals the end of the route.
@@ -31,7 +31,7 @@ class RouteOwner(Protocol):
     def tunnel_id(self) -> int: ...
 
     @property
-    def writer(self) -> Writer: ...
+    def writer(self) -> WriterTask: ...
 
     def now(self) -> float: ...
 

@@ -3,7 +3,7 @@
 Both ends use this class. The dialing end opens routes with increasing ids (`conn_id`), and the accepting end treats a
 payload with a new highest id as a new route.
 
-`Tunnel.run` owns three tasks: the reader, the writer, and a monitor that pings the peer and drops congested routes.
+`Tunnel.run` owns the reader, the writer task, and a monitor that pings the peer and drops congested routes.
 When the tunnel ends, it sends a close frame if it can, releases the stream and ends every route exactly once.
 Cancelling `run` does the same without the close frame.
 """
@@ -34,7 +34,7 @@ from .health import Health
 from .reader import Reader
 from .registry import Registry, TunnelEntry, run_callback
 from .route import OnClosed, Route
-from .writer import Writer
+from .writer import WriterTask
 
 
 class Side(enum.Enum):
@@ -88,7 +88,7 @@ class Tunnel:
         self._counters = registry.counters
         self._random = random.Random()  # noqa: S311 - jitter and nonces, not secrets
         self.entry: TunnelEntry = registry.new_entry(clock())
-        self.writer = Writer(carrier, self.config, self._counters, self.health, clock)
+        self.writer = WriterTask(carrier, self.config, self._counters, self.health, clock)
         self._reader = Reader(carrier, self.config, self._counters, self.health, self.entry, self.writer, self)
         self._highest_conn_id = 0
         self._closed: Closed | None = None
@@ -260,7 +260,7 @@ class Tunnel:
         if self._closed is not None:
             return
         self._closed = closed
-        # The writer accepts nothing more. It sends a close frame unless the peer closed first or is lost.
+        # The writer task accepts nothing more. It sends a close frame unless the peer closed first or is lost.
         notify_peer = not closed.by_peer and closed.reason is not CloseReason.PEER_LOST
         self.writer.end(closed, flush=notify_peer and closed.reason in EXPECTED_ENDS, notify_peer=notify_peer)
         self._stop.set()

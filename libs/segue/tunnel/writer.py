@@ -1,12 +1,10 @@
-"""The sending task of a tunnel and its bounded send queue, the *command channel*.
+"""The writer task of a tunnel and its bounded send queue, the *command channel*.
 
-Senders enqueue payloads without waiting. The writer packs everything that is queued into one frame, so batches grow
-with load. Data and close frames wait for the send window; acknowledgements, pings and pongs do not.
+Senders enqueue payloads without waiting. The task packs everything that is queued into one frame, so batches grow with
+load. Data and close frames wait for the send window; acknowledgements, pings and pongs do not.
 
 If the queue is full, `Route.post` leaves payloads in the route's own buffer, its *backlog*. Once the queue is empty,
-the writer drains the backlogs round-robin. A route's close is always sent after its queued data.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share.
+the task drains the backlogs round-robin. A route's close is always sent after its queued data.
 """
 
 import asyncio
@@ -35,7 +33,7 @@ class Backlogged(Protocol):
     outbound: Channel
 
 
-class Writer:
+class WriterTask:
     """Batches the outgoing messages of one tunnel into frames and writes them to the carrier."""
 
     def __init__(

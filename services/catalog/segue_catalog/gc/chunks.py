@@ -2,8 +2,6 @@
 
 Serving continues meanwhile, so each removal is conditional on the records that the decision was based on. A chunk that
 is used, pinned, changed or given a child after the snapshot is kept, and so are its ancestors.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

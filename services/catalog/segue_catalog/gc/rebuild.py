@@ -5,8 +5,7 @@ the chunk hash in the key, which exposes misplaced objects. Only the header and 
 
 The chunks go through the normal `Publisher`, so a rebuild can be repeated and can run beside live workers.
 
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash. To
-*adopt* the bucket is to replace its ownership marker with this catalog's.
+To *adopt* the bucket is to replace its ownership marker with this catalog's.
 """
 
 from __future__ import annotations

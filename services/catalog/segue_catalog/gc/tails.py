@@ -3,8 +3,6 @@
 A tail is the partial chunk at the end of a sequence. When the sequence grows, a full chunk with the same parent
 supersedes it. Siblings can also belong to different conversations, and etcd holds no token ids to tell the two cases
 apart. The full chunk's token ids are therefore read from its object and hashed into the tails that they cover.
-
-A *receipt* is the part of a chunk's catalog record that names one stored object: its key, size and content hash.
 """
 
 from __future__ import annotations

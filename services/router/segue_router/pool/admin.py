@@ -1,8 +1,4 @@
-"""The router's operator RPCs for its pool of tunnels to workers.
-
-A *route* is one request's stream on a tunnel, the long-lived connection that many requests share. A *generation* is a
-set of tunnels that replaces the previous set in one step.
-"""
+"""The router's operator RPCs for its pool of tunnels to workers."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns.
-
-A *writer* is one tunnel to a worker, its *contour* is its state (Warm, Active or Draining), and a *route* is one
-request on it. A *cell* is one model in one zone, a *family* is IPv4 or IPv6, and an endpoint's *floor* is its target
-number of writers. A *generation* is a set of tunnels that replaces the previous set in one step.
-"""
+"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns."""
 
 from __future__ import annotations
 
