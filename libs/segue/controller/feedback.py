@@ -6,13 +6,58 @@ predictions against measured latency.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
+from segue.continuation import chain as chains
 from segue.controller.protocol import (
     AssignmentId,
     Candidate,
     Timings,
 )
+
+
+@dataclass(slots=True)
+class Burst:
+    """Recent requests that share a new, long prefix, and the workers they were sent to (`routing.bursts`).
+
+    Attributes:
+        key: Hash of a chunk that all the requests contain.
+        chunk_hashes: The chunks of the first request.
+        expires_ms: When the prefix stops counting as new.
+        workers: The worker of each request's latest offer, by request id.
+        counts: The number of those requests per worker.
+    """
+
+    key: str
+    chunk_hashes: frozenset[str]
+    expires_ms: float
+    workers: dict[str, str] = field(default_factory=dict)
+    counts: Counter[str] = field(default_factory=Counter)
+
+    def record(self, request_id: str, worker: str) -> None:
+        """Count an offer, replacing any earlier offer of the same request."""
+        if request_id in self.workers:
+            self.counts[self.workers[request_id]] -= 1
+        self.workers[request_id] = worker
+        self.counts[worker] += 1
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedPrompt:
+    """The part of a plan that the fleet records when an offer is sent, so that later plans can reuse the prefill.
+
+    Attributes:
+        chunks: The prompt's chunks, by model fingerprint.
+        burst: The burst that the request belongs to or starts.
+    """
+
+    chunks: Mapping[str, Sequence[chains.Node]]
+    burst: Burst | None = None
+
+
+NO_PROMPT = PlannedPrompt({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +66,7 @@ class LoadAssumed:
 
     assignment: AssignmentId
     candidate: Candidate
+    prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

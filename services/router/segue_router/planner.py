@@ -116,7 +116,7 @@ class Planner:
 
     async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:
         """Return the variants with their catalog entries, and the catalog's revision if it was asked."""
-        if not effect.fresh:
+        if not effect.query_catalog:
             return [self._lookups.from_cache(variant, effect.request) for variant in variants], 0
         lookups = (self._lookups.lookup(variant, effect.request, self._lookup_budget_s) for variant in variants)
         results = await asyncio.gather(*lookups)
@@ -126,7 +126,7 @@ class Planner:
         """Return a plan of GPU hits, or None if a catalog lookup could lead to a better one."""
         request = effect.request
         # A request that was held for a prefix must be spread over the workers that can fetch it.
-        if effect.whole or effect.held is not None:
+        if effect.skip_fast_path or effect.held is not None:
             return None
         if not any(can_skip_lookup(request, variant, self._fleet, now_ms(), effect.avoid) for variant in variants):
             return None

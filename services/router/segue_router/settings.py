@@ -64,11 +64,6 @@ class RouterSettings(ServiceSettings):
     prefix_copies: Annotated[int, ROUTING] = Field(
         ROUTING_KNOBS.prefix_copies, ge=1, description="Maximum workers that prefill the same long prefix at once"
     )
-    coalesce_min_prefill_ms: Annotated[float, ROUTING] = Field(
-        ROUTING_KNOBS.coalesce_min_prefill_ms,
-        gt=0,
-        description="Minimum prefill time of a shared prefix, in ms, for requests to wait for it and reuse it",
-    )
 
     offer_timeout_ms: Annotated[float, FAILURES] = Field(
         500.0, ge=1, le=60_000, description="Maximum wait for a worker's reply before trying the next candidate, in ms"
@@ -105,10 +100,7 @@ class RouterSettings(ServiceSettings):
 
     def routing_knobs(self) -> RoutingKnobs:
         """Return the routing parameters. None may affect ranking, because decisions are replayed without settings."""
-        return RoutingKnobs(
-            prefix_copies=self.prefix_copies,
-            coalesce_min_prefill_ms=self.coalesce_min_prefill_ms,
-        )
+        return RoutingKnobs(prefix_copies=self.prefix_copies)
 
     def discovery_knobs(self) -> DiscoveryKnobs:
         """Return the parameters of worker discovery."""

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.support.busy_burst import BurstCase, run_burst
+from segue.controller.routing.bursts import BurstPolicy
 from segue.simulation.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from segue.simulation.metrics import Metrics, collect_metrics
 from segue.simulation.world import World
@@ -58,3 +60,14 @@ def test_a_held_request_can_be_cancelled_or_time_out() -> None:
     metrics = simulate(replace(schedule, requests=(*others, replace(last, deadline_ms=200.0))))
     assert metrics["request.q6.outcome"] == "cancelled" and metrics["request.q7.outcome"] != "completed"
     assert metrics["router transition/held, cancelled"] == metrics["router transition/held, deadline"] == 1
+
+
+@pytest.mark.slow
+def test_on_busy_workers_the_hold_speeds_up_the_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    case = BurstCase(prefix_tokens=100_000, arrival_window_ms=20.0, fetch_speedup=20.0)
+    with_hold = run_burst(case, load=0.6, seed=0)
+    monkeypatch.setattr(BurstPolicy, "hold", lambda _: None)
+    without_hold = run_burst(case, load=0.6, seed=0)
+    assert with_hold["held"] > 0 == without_hold["held"]
+    assert with_hold["prefills"] == 2 < without_hold["prefills"] <= 8
+    assert with_hold["background_mean_ms"] < 0.8 * without_hold["background_mean_ms"]

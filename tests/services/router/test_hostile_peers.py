@@ -163,7 +163,7 @@ def state(router: Router) -> dict[str, object]:
         "workers": [repr(replace(record, last_heartbeat_ms=0)) for record in monitor.registry.records()],
         "losses": dict(monitor.losses),
         "fleet": [(view.heartbeat, view.load, repr(view.assumed_loads)) for view in monitor.fleet.views().values()],
-        "cached prefixes": len(monitor.fleet.index),
+        "cached prefixes": repr(monitor.fleet.index._lengths),
         "tunnels and routes": [(snapshot.tunnels, snapshot.routes) for snapshot in snapshots],
         "stopped": router.interpreter.stopped,
     }

@@ -35,6 +35,6 @@ async def test_queued_tenants_are_served_by_weight(weights: tuple[str, ...], sha
 
 
 async def test_routing_settings_reach_the_fleet() -> None:
-    async with running(prefix_copies=3, coalesce_min_prefill_ms=7) as harness:
+    async with running(prefix_copies=3) as harness:
         knobs = harness.router.monitor.fleet.knobs
-    assert (knobs.prefix_copies, knobs.coalesce_min_prefill_ms) == (3, 7)
+    assert knobs.prefix_copies == 3

@@ -100,8 +100,8 @@ class PlanRequested:
         request: The request as the next attempt would run it, including the tokens already delivered.
         fingerprint: The required model variant, or empty for any variant of the model.
         avoid: Workers to rank last because they recently failed this request.
-        fresh: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
-        whole: Rank all workers, because a partial plan (only workers with the prefix on their GPU) failed.
+        query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
+        skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         held: The prefix that the request waited for, if any.
     """
 
@@ -110,8 +110,8 @@ class PlanRequested:
     request: GenerationRequest
     fingerprint: str
     avoid: tuple[str, ...]
-    fresh: bool
-    whole: bool = False
+    query_catalog: bool
+    skip_fast_path: bool = False
     held: HeldPrefix | None = None
 
 

@@ -38,7 +38,7 @@ from cachetools import LRUCache
 
 from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.errors import ControllerBugError
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import NO_PROMPT, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.fences import Fence, RouterFence
 from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue.controller.protocol import (
@@ -317,7 +317,7 @@ class RouterMachine:
         )
         self._requests[request.request_id] = state
         self._effects.append(SetTimer(TimerId(TimerKind.DEADLINE, request.request_id, event.origin), budget_ms))
-        self._request_plan(state, fresh=True)
+        self._request_plan(state, query_catalog=True)
 
     def _on_planned(self, event: Planned) -> None:
         state = self._find_request(event, event.request_id)
@@ -636,7 +636,7 @@ class RouterMachine:
 
     # --- Actions ---
 
-    def _request_plan(self, state: RequestState, fresh: bool, *, whole: bool = False) -> None:
+    def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
         """Request a new plan, or end the request if it is complete, quarantined or out of retries."""
         quarantine_ms = self._quarantine.remaining_ms(state.prompt_hash, self._now)
         finish_reason = state.finished_early()
@@ -659,8 +659,10 @@ class RouterMachine:
             held = state.held
             if held is not None:
                 held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
-            effect = PlanRequested(request.request_id, state.plan_id, request, state.fingerprint, state.avoid, fresh)
-            self._effects.append(replace(effect, whole=whole, held=held))
+            effect = PlanRequested(
+                request.request_id, state.plan_id, request, state.fingerprint, state.avoid, query_catalog
+            )
+            self._effects.append(replace(effect, skip_fast_path=skip_fast_path, held=held))
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
@@ -672,11 +674,11 @@ class RouterMachine:
         )
         if exhausted or must_fail:
             self._record_decision(state)
-            partial = state.plan.partial
-            if exhausted and state.out_of_capacity and not must_fail and not partial:
+            was_fast_path = state.plan.is_fast_path
+            if exhausted and state.out_of_capacity and not must_fail and not was_fast_path:
                 self._enqueue(state)
             else:
-                self._request_plan(state, fresh=True, whole=partial)
+                self._request_plan(state, query_catalog=True, skip_fast_path=was_fast_path)
             return
         option = state.ranked[state.remaining[0]]
         candidate = option.candidate
@@ -696,7 +698,7 @@ class RouterMachine:
         offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
-            LoadAssumed(assignment, candidate),
+            LoadAssumed(assignment, candidate, state.plan.prompt),
             SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
             SendOffer(candidate.worker, offer),
         ]
@@ -733,7 +735,7 @@ class RouterMachine:
         """Plan a held request again because its prefix is ready, late or abandoned. It may be held again."""
         self._remove_hold(state, expired=expired)
         state.held_ms = self._now - state.held_at_ms
-        self._request_plan(state, fresh=False)
+        self._request_plan(state, query_catalog=False)
 
     def _remove_hold(self, state: RequestState, *, expired: bool = False) -> None:
         request_id = state.request.request_id
@@ -752,9 +754,10 @@ class RouterMachine:
             if not self._begin_transition(state, Trigger.WINDOW_OPEN):
                 raise ControllerBugError(state.phase.value, Trigger.WINDOW_OPEN.value, "it is not held")
             self._record_decision(state)
-            self._request_plan(state, fresh=state.plan.partial)
+            self._request_plan(state, query_catalog=state.plan.is_fast_path)
 
     def _accept(self, state: RequestState) -> None:
+        state.plan = replace(state.plan, prompt=NO_PROMPT)  # The fleet has it, and a stream may run for minutes.
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
         state.phase = Phase.ACCEPTED
@@ -811,7 +814,7 @@ class RouterMachine:
                 attempt.timings,
             )
         )
-        if state.plan.leads and not attempt.delivered:
+        if state.plan.is_leader and not attempt.delivered:
             self._failed_leaders.append((candidate.worker, candidate.epoch))
         if state.phase is Phase.OFFERED:
             self._windows.answered((candidate.worker, candidate.epoch))
@@ -866,7 +869,7 @@ class RouterMachine:
         if not self._begin_transition(state, Trigger.WOKEN):
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
         state.waiter, state.wakes_left = waiter, wakes_left - 1
-        self._request_plan(state, fresh=state.plan.partial)
+        self._request_plan(state, query_catalog=state.plan.is_fast_path)
 
     def _remember_dropped_route(self, state: RequestState, weight: float) -> None:
         """Remember a dropped route, so that it counts as a loss if its worker turns out to have crashed.

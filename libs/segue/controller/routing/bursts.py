@@ -17,9 +17,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from segue.continuation.chain import CHUNK_TOKENS
+from segue.controller.feedback import Burst
 from segue.controller.protocol import Candidate, Heartbeat, Process, Tier
 from segue.controller.routing.calibration import RESTORE_TIERS
-from segue.controller.routing.fleet import Burst, Fleet
+from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Prefix, PrefixMatch
 from segue.controller.routing.pick import tie_limit_ms
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Hold, TieBreak
@@ -62,7 +63,7 @@ class BurstPolicy:
     fleet: Fleet
     now_ms: float
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether the best candidate prefills so much that other requests may wait for it."""
         return self._is_long(self.match.variant.chain.full_end - self.ranked[0].cached_tokens)
 

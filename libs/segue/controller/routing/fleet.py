@@ -7,7 +7,6 @@ dropped when the assignment ends or when a heartbeat arrives that must include i
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -15,13 +14,13 @@ from cachetools import LRUCache
 
 from segue.continuation import chain as chains
 from segue.controller.discovery import HeartbeatAccepted, WorkerRemoved
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import AttemptMeasured, Burst, LoadAssumed, LoadReleased, OfferAccepted, PlannedPrompt
 from segue.controller.protocol import AssignmentId, Candidate, Gone, Heartbeat, Load, OfferReply, Tier
 from segue.controller.routing.calibration import CostModel, OverheadEstimator
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.prefix_index import PrefixIndex
 
-_MAX_PLANNED_PROMPTS = 4_096
+_MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
 _MAX_BURSTS = 4_096
 _OVERLOAD_QUEUE_MS = 5_000.0  # Timings taken behind a longer queue describe the overload and are not learned from.
 
@@ -35,40 +34,6 @@ class AssumedLoad:
     prefixes: Sequence[str]
     offered_ms: float
     accepted_ms: float | None = None
-
-
-@dataclass(slots=True)
-class Burst:
-    """Recent requests that share a new, long prefix, and the workers they were sent to (see `bursts`).
-
-    Attributes:
-        key: Hash of a chunk that all the requests contain.
-        chunk_hashes: The chunks of the first request.
-        expires_ms: When the prefix stops counting as new.
-        workers: The worker of each request's latest offer, by request id.
-        counts: The number of those requests per worker.
-    """
-
-    key: str
-    chunk_hashes: frozenset[str]
-    expires_ms: float
-    workers: dict[str, str] = field(default_factory=dict)
-    counts: Counter[str] = field(default_factory=Counter)
-
-    def record(self, request_id: str, worker: str) -> None:
-        """Count an offer, replacing any earlier offer of the same request."""
-        if request_id in self.workers:
-            self.counts[self.workers[request_id]] -= 1
-        self.workers[request_id] = worker
-        self.counts[worker] += 1
-
-
-@dataclass(frozen=True, slots=True)
-class PlannedPrompt:
-    """What the fleet needs from a plan once it leads to an offer: the chunks by model fingerprint, and the burst."""
-
-    chunks: Mapping[str, Sequence[chains.Node]]
-    burst: Burst | None = None
 
 
 @dataclass(slots=True)
@@ -147,8 +112,7 @@ class Fleet:
         self._views: dict[str, WorkerView] = {}
         self._volume_owners: dict[str, str] = {}
         self._assigned: dict[AssignmentId, WorkerView] = {}
-        self._planned: LRUCache[str, PlannedPrompt] = LRUCache(_MAX_PLANNED_PROMPTS)
-        self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_PLANNED_PROMPTS)
+        self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
         self._bursts: dict[str, Burst] = {}  # oldest first
 
     def view(self, worker: str) -> WorkerView | None:
@@ -170,10 +134,6 @@ class Fleet:
             if burst is not None and now_ms < burst.expires_ms:
                 return burst
         return None
-
-    def remember_plan(self, request_id: str, prompt: PlannedPrompt) -> None:
-        """Keep a planned prompt until an offer is accepted. It affects other plans only once an offer is sent."""
-        self._planned[request_id] = prompt
 
     def observe(self, accepted: HeartbeatAccepted, now_ms: float) -> None:
         """Apply a heartbeat. A new epoch means a restarted process, about which nothing is known yet."""
@@ -242,14 +202,13 @@ class Fleet:
         """Apply the router machine's feedback about one assignment."""
         assignment = feedback.assignment
         if isinstance(feedback, LoadAssumed):
-            self._assume_load(assignment, feedback.candidate, now_ms)
+            self._assume_load(assignment, feedback.candidate, feedback.prompt, now_ms)
             return
         view = self._assigned.get(assignment)
         if view is None:
             return
         match feedback:
             case OfferAccepted():
-                self._planned.pop(assignment.request_id, None)
                 self._stale_workers.pop(assignment.request_id, None)
                 if assumed := view.assumed_loads.get(assignment):
                     assumed.accepted_ms = now_ms
@@ -262,11 +221,12 @@ class Fleet:
                 self._drop_assumed_load(view, assignment)
                 view.refresh()
 
-    def _assume_load(self, assignment: AssignmentId, candidate: Candidate, now_ms: float) -> None:
+    def _assume_load(
+        self, assignment: AssignmentId, candidate: Candidate, prompt: PlannedPrompt, now_ms: float
+    ) -> None:
         view = self._process(candidate.worker, candidate.epoch)
         if view is None:
             return
-        prompt = self._planned.get(assignment.request_id) or PlannedPrompt({})
         if prompt.burst is not None:
             self._register_burst(prompt.burst, now_ms).record(assignment.request_id, view.worker)
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms

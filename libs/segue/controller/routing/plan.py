@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
+from segue.controller.feedback import NO_PROMPT, PlannedPrompt
 from segue.controller.protocol import Process, Pruned, RankedCandidate, StatusCode
 
 
@@ -95,18 +96,20 @@ class Plan:
         ranked: Candidates in the order in which they should be offered the request.
         pruned: Counts of rejected workers and candidates, by reason.
         obstacle: Why there is no candidate.
-        partial: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
+        is_fast_path: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
         hold: Set if the request should wait instead of being offered now.
-        leads: The best candidate prefills a prefix so long that other requests may be held for it.
+        is_leader: The best candidate prefills a prefix so long that other requests may be held for it.
         tiebreak: How near ties were ordered.
+        prompt: Passed to the fleet with each offer, until one is accepted.
     """
 
     ranked: tuple[RankedCandidate, ...] = ()
     pruned: tuple[Pruned, ...] = ()
     obstacle: Obstacle | None = None
-    partial: bool = False
+    is_fast_path: bool = False
     revision: int = 0
     hold: Hold | None = None
-    leads: bool = False
+    is_leader: bool = False
     tiebreak: TieBreak = DEFAULT_TIEBREAK
+    prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

@@ -2,6 +2,8 @@
 
 `plan_request` is the entry point. `can_skip_lookup` and `gpu_only_plan` form a fast path that spares a continuing
 conversation the round trip to the catalog.
+
+Planning only reads the fleet. A plan affects later ones once it leads to an offer (`feedback.LoadAssumed`).
 """
 
 from __future__ import annotations
@@ -10,10 +12,11 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
+from segue.controller.feedback import PlannedPrompt
 from segue.controller.protocol import Candidate, GenerationRequest, Pruned, RankedCandidate, Tier
 from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
 from segue.controller.routing.filters import FILTERS, filter_workers
-from segue.controller.routing.fleet import Fleet, PlannedPrompt
+from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Prefix, PrefixMatch, Variant, page_prefixes
 from segue.controller.routing.pick import favor_least_used, rank
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan
@@ -74,7 +77,7 @@ def plan_request(
     kept = ranked[: knobs.max_ranked]
     pruned["rank"] += len(ranked) - len(kept)
 
-    # Hold or spread the request if it is part of a prefix burst.
+    # In a prefix burst, the request may wait for other workers' prefill (hold) or go to a less used worker (spread).
     fingerprint = ranked[0].fingerprint
     same_variant = [candidate for candidate in ranked if candidate.fingerprint == fingerprint]
     policy = BurstPolicy(scorers[fingerprint].match, same_variant, held, fleet, now_ms)
@@ -85,12 +88,13 @@ def plan_request(
         kept = _distinct_workers_first(ranked)[: knobs.max_ranked]
         tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
 
-    chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
-    fleet.remember_plan(request.request_id, PlannedPrompt(chunks, burst))
     # Only the kept candidates are recorded, so the final order must follow from them alone.
     kept = rank(request.request_id, kept, avoid, tiebreak)
     offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
-    return Plan(offers, _pruned_counts(pruned), hold=hold, leads=policy.leads(), tiebreak=tiebreak)
+    prompt = PlannedPrompt({variant.model.fingerprint: variant.chain.chunks for variant in variants}, burst)
+    return Plan(
+        offers, _pruned_counts(pruned), hold=hold, is_leader=policy.is_leader(), tiebreak=tiebreak, prompt=prompt
+    )
 
 
 def can_skip_lookup(
@@ -117,7 +121,9 @@ def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]
     ranked = rank(request.request_id, hits, avoid, plan.tiebreak)
     if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
-    return Plan(tuple(map(RankedCandidate, ranked)), plan.pruned, partial=True, tiebreak=plan.tiebreak)
+    return Plan(
+        tuple(map(RankedCandidate, ranked)), plan.pruned, is_fast_path=True, tiebreak=plan.tiebreak, prompt=plan.prompt
+    )
 
 
 def _plan_on_preferred_worker(
@@ -136,8 +142,8 @@ def _plan_on_preferred_worker(
         scorer = Scorer(match, fleet, now_ms, pruned)
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
         if ranked := rank(request.request_id, list(scorer.candidates(terms))):
-            fleet.remember_plan(request.request_id, PlannedPrompt({match.fingerprint: variant.chain.chunks}, None))
-            return Plan(tuple(map(scorer.with_chain, ranked)), _pruned_counts(pruned), partial=True)
+            prompt = PlannedPrompt({match.fingerprint: variant.chain.chunks})
+            return Plan(tuple(map(scorer.with_chain, ranked)), _pruned_counts(pruned), is_fast_path=True, prompt=prompt)
     return None
 
 

@@ -36,11 +36,6 @@ class PrefixIndex:
             Tier.INFLIGHT: self._inflight,
         }
         self._lengths: dict[str, dict[str, int]] = {}  # worker -> prefix hash -> tokens
-        self._size = 0
-
-    def __len__(self) -> int:
-        """Return the number of distinct advertised prefixes."""
-        return self._size
 
     def count(self, worker: str) -> int:
         """Return the number of prefixes that one worker advertises."""
@@ -61,14 +56,6 @@ class PrefixIndex:
         """Return the workers that are prefilling the prefix, each with the time at which it should be ready."""
         return self._assumed.get(prefix, {}) | self._inflight.get(prefix, {})
 
-    def holders(self, prefix: str) -> dict[str, set[Tier]]:
-        """Return the tiers in which each worker advertises the prefix."""
-        holders: dict[str, set[Tier]] = {}
-        for tier, table in self._tables.items():
-            for worker in table.get(prefix, ()):
-                holders.setdefault(worker, set()).add(tier)
-        return holders
-
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""
         if reset:
@@ -84,14 +71,14 @@ class PrefixIndex:
         if not _discard(self._tables.get(gone.tier, {}), gone.hash, worker):
             return
         if not any(worker in table.get(gone.hash, ()) for table in self._tables.values()):
-            self._uncount(gone.hash, self._lengths[worker].pop(gone.hash))
+            self._uncount_tail(self._lengths[worker].pop(gone.hash))
 
     def forget(self, worker: str) -> None:
         """Remove every prefix that a worker has advertised."""
         for prefix, tokens in self._lengths.pop(worker, {}).items():
             for table in self._tables.values():
                 _discard(table, prefix, worker)
-            self._uncount(prefix, tokens)
+            self._uncount_tail(tokens)
 
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
         """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`."""
@@ -112,8 +99,6 @@ class PrefixIndex:
         lengths = self._lengths.setdefault(worker, {})
         if prefix not in lengths:
             lengths[prefix] = resident.end
-            if not self._is_advertised(prefix):
-                self._size += 1
             if resident.end % CHUNK_TOKENS:
                 self.tail_ends[resident.end] += 1
         if resident.tier is Tier.GPU:
@@ -124,17 +109,12 @@ class PrefixIndex:
         else:
             self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
 
-    def _uncount(self, prefix: str, tokens: int) -> None:
-        """Update the counters after a worker has lost a prefix from its last tier."""
-        if not self._is_advertised(prefix):
-            self._size -= 1
+    def _uncount_tail(self, tokens: int) -> None:
+        """Update `tail_ends` after a worker has lost a prefix from its last tier."""
         if tokens % CHUNK_TOKENS:
             self.tail_ends[tokens] -= 1
             if not self.tail_ends[tokens]:
                 del self.tail_ends[tokens]
-
-    def _is_advertised(self, prefix: str) -> bool:
-        return prefix in self._gpu or prefix in self._ram or prefix in self._inflight
 
 
 def _discard(table: dict[str, dict[str, Any]], prefix: str, worker: str) -> bool:

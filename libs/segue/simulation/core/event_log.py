@@ -27,7 +27,7 @@ def _format(value: object) -> str:
         parts = []
         for field in fields(value):
             part = getattr(value, field.name)
-            if field.default is MISSING or part != field.default:
+            if field.repr and (field.default is MISSING or part != field.default):
                 parts.append(f"{field.name}={_format(part)}")
         return f"{type(value).__name__}({', '.join(parts)})"
     if isinstance(value, tuple):

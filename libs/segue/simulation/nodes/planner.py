@@ -47,7 +47,7 @@ class Planner:
 
     def latency_ms(self, effect: PlanRequested) -> float:
         """Return how long planning takes, which depends on whether it waits for the catalog."""
-        if not effect.fresh or (self._model_resolved and self._can_skip_lookup(effect)):
+        if not effect.query_catalog or (self._model_resolved and self._can_skip_lookup(effect)):
             return 0.1
         catalog_ms = 2 * self.env.settings.catalog_ms
         unavailable = self.env.storage.catalog.unavailable_until > self.env.queue.now + catalog_ms
@@ -62,28 +62,35 @@ class Planner:
             return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, "no catalog has answered yet"))
         if request.model != workload.MODEL_NAME:
             return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
-        partial = effect.fresh and self._can_skip_lookup(effect)
+        fast_path = effect.query_catalog and self._can_skip_lookup(effect)
         variant = self._variant(request)
-        if effect.fresh and not partial and catalog_available:
-            nodes, tail = self.env.storage.catalog.look_up(variant.chain)
-            found = (*nodes, tail) if tail is not None else nodes
-            self.facts.put(workload.FINGERPRINT, found, self.env.queue.now)
+        if effect.query_catalog and not fast_path and catalog_available:
+            variant = self._with_catalog_entries(variant)
         else:
-            nodes = self.facts.known(
-                workload.FINGERPRINT, [link.hash for link in variant.chain.chunks], self.env.queue.now
-            ).nodes
-            tail = None
-            if len(nodes) == len(variant.chain.chunks):
-                tails = (self.facts.node(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
-                tail = next((node for node in tails if node is not None), None)
-        variant = replace(variant, nodes=nodes, tail=tail)
+            variant = self._with_cached_entries(variant)
         plan = plan_request(request, (variant,), self.fleet, self.env.queue.now, effect.avoid, held=effect.held)
-        if partial:
+        if fast_path:
             plan = gpu_only_plan(request, plan, effect.avoid) or plan
         return self._apply_defect(plan)
 
+    def _with_catalog_entries(self, variant: Variant) -> Variant:
+        """Look up the prompt's chunks in the catalog, and cache the result."""
+        nodes, tail = self.env.storage.catalog.look_up(variant.chain)
+        self.facts.put(workload.FINGERPRINT, nodes if tail is None else (*nodes, tail), self.env.queue.now)
+        return replace(variant, nodes=nodes, tail=tail)
+
+    def _with_cached_entries(self, variant: Variant) -> Variant:
+        """Look up the prompt's chunks in the results of earlier lookups."""
+        hashes = [chunk.hash for chunk in variant.chain.chunks]
+        nodes = self.facts.known(workload.FINGERPRINT, hashes, self.env.queue.now).nodes
+        if len(nodes) < len(hashes):
+            return replace(variant, nodes=nodes)
+        tails = (self.facts.node(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
+        return replace(variant, nodes=nodes, tail=next((tail for tail in tails if tail is not None), None))
+
     def _can_skip_lookup(self, effect: PlanRequested) -> bool:
-        if effect.whole or effect.held is not None or effect.request.model != workload.MODEL_NAME:
+        """Return whether to take the fast path. A held request does not, because it waits to fetch from a peer."""
+        if effect.skip_fast_path or effect.held is not None or effect.request.model != workload.MODEL_NAME:
             return False
         return can_skip_lookup(
             effect.request, self._variant(effect.request), self.fleet, self.env.queue.now, effect.avoid

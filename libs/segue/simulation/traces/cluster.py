@@ -95,11 +95,13 @@ class _Reporter:
 class Cluster:
     """One router and its workers, good for a single `run`."""
 
+    worker_class = Worker
+
     def __init__(self, config: ReplayConfig, policy: Policy, storage: ClusterStorage) -> None:
         self._config = config
         self._costs = config.costs
         self._policy = policy
-        self._workers = [Worker(config.costs, config.tiers, storage) for _ in range(config.workers)]
+        self._workers = [self.worker_class(config.costs, config.tiers, storage) for _ in range(config.workers)]
         self._reporters = [_Reporter(index, worker, config) for index, worker in enumerate(self._workers)]
         self._events: list[tuple[float, int, Callable[[float], None]]] = []
         self._sequence = count()
@@ -112,7 +114,7 @@ class Cluster:
             self._schedule(request.arrival_ms, partial(self._route, Job(index, request)))
         for worker in range(len(self._workers)):
             stagger_ms = self._costs.heartbeat_ms * worker / len(self._workers)
-            self._schedule(requests[0].arrival_ms + stagger_ms, partial(self._send_report, worker))
+            self._schedule(requests[0].arrival_ms + stagger_ms, partial(self._report_periodically, worker))
         self._unfinished = len(requests)
         while self._unfinished:
             now_ms, _, handler = heappop(self._events)
@@ -153,7 +155,13 @@ class Cluster:
             work_ms = self._costs.work_ms(job.computed_tokens, job.restored_tokens, max(1, job.request.output_tokens))
             self._result.finished.append(FinishedJob(job, worker, ttft_ms, work_ms))
 
-    def _send_report(self, worker: int, now_ms: float) -> None:
+    def _report_periodically(self, worker: int, now_ms: float) -> None:
+        self._report_once(worker, now_ms)
+        self._schedule(now_ms + self._costs.heartbeat_ms, partial(self._report_periodically, worker))
+
+    def _report_once(self, worker: int, now_ms: float) -> None:
         report = self._reporters[worker].report(now_ms)
-        self._schedule(now_ms + self._costs.report_delay_ms, partial(self._policy.on_report, report))
-        self._schedule(now_ms + self._costs.heartbeat_ms, partial(self._send_report, worker))
+        self._schedule(now_ms + self._costs.report_delay_ms, partial(self._receive_report, report))
+
+    def _receive_report(self, report: WorkerReport, now_ms: float) -> None:
+        self._policy.on_report(report, now_ms)

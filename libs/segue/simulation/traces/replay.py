@@ -84,9 +84,9 @@ def summarize(result: ReplayResult) -> Summary:
         work_ms[finished.worker] += finished.work_ms
     return Summary(
         mean=sum(ttfts_ms) / len(ttfts_ms),
-        p50=_quantile(ttfts_ms, 0.5),
-        p90=_quantile(ttfts_ms, 0.9),
-        p99=_quantile(ttfts_ms, 0.99),
+        p50=quantile(ttfts_ms, 0.5),
+        p90=quantile(ttfts_ms, 0.9),
+        p99=quantile(ttfts_ms, 0.99),
         hit_by_tier={tier: tokens / prompt_tokens for tier, tokens in sorted(hits.items())},
         recomputed_tokens=sum(finished.job.recomputed_tokens for finished in result.finished),
         max_over_mean_busy=max_over_mean(result.busy_ms),
@@ -101,7 +101,8 @@ def max_over_mean(values: Sequence[float]) -> float:
     return max(values) * len(values) / total if total else 1.0
 
 
-def _quantile(ordered: Sequence[float], share: float) -> float:
+def quantile(ordered: Sequence[float], share: float) -> float:
+    """Return the smallest of the sorted values that at least this share of them does not exceed."""
     return ordered[math.ceil(share * len(ordered)) - 1]
 
 

@@ -35,12 +35,12 @@ def submit_all(driver: Driver, *names: str) -> None:
         driver.submit(request(name), origin=len(driver.log))
 
 
-def deliver_plan(driver: Driver, name: str, *workers: str, hold: Hold | None = None, leads: bool = False) -> None:
+def deliver_plan(driver: Driver, name: str, *workers: str, hold: Hold | None = None, is_leader: bool = False) -> None:
     plan_request = next(
         planned for planned in reversed(driver.all(effects.PlanRequested)) if planned.request_id == name
     )
     ranked = tuple(RankedCandidate(candidate_on(worker)) for worker in workers)
-    driver.feed(events.Planned(name, plan_request.plan_id, Plan(ranked, hold=hold, leads=leads)))
+    driver.feed(events.Planned(name, plan_request.plan_id, Plan(ranked, hold=hold, is_leader=is_leader)))
 
 
 def offered_ids(driver: Driver) -> list[str]:
@@ -198,7 +198,7 @@ def test_held_request_is_released_by_timeout_or_loss_of_a_leader(cause: str) -> 
 def test_held_request_is_replanned_when_the_leading_attempt_fails(cause: str) -> None:
     driver = Driver()
     submit_all(driver, "leader", "r")
-    deliver_plan(driver, "leader", "a", leads=True)
+    deliver_plan(driver, "leader", "a", is_leader=True)
     deliver_plan(driver, "r", "c", hold=HOLD)
     offer = driver.offer
     match cause:

@@ -95,14 +95,14 @@ def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() ->
 
 
 @pytest.mark.parametrize("reason", [DeclineReason.PREFIX_GONE, DeclineReason.INSUFFICIENT_PAGES])
-def test_failed_partial_plan_is_followed_by_a_full_plan_before_queueing(reason: DeclineReason) -> None:
+def test_failed_fast_path_plan_is_followed_by_a_full_plan_before_queueing(reason: DeclineReason) -> None:
     driver = Driver()
     driver.submit(request("r"))
-    assert not driver.last(effects.PlanRequested).whole
-    driver.feed(events.Planned("r", 1, Plan((RankedCandidate(candidate_on("a", Tier.GPU, 4)),), partial=True)))
+    assert not driver.last(effects.PlanRequested).skip_fast_path
+    driver.feed(events.Planned("r", 1, Plan((RankedCandidate(candidate_on("a", Tier.GPU, 4)),), is_fast_path=True)))
     driver.reply(False, reason)
     plan_request = driver.last(effects.PlanRequested)
-    assert (plan_request.plan_id, plan_request.fresh, plan_request.whole) == (2, True, True)
+    assert (plan_request.plan_id, plan_request.query_catalog, plan_request.skip_fast_path) == (2, True, True)
     driver.plan(candidate_on("a"))
     driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
     assert driver.machine.phase("r") is Phase.WAITING
@@ -372,7 +372,7 @@ def test_unused_slot_passes_to_the_next_queued_request() -> None:
     driver.log.clear()
     driver.feed(events.CapacityFreed(1))
     assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == ["high"]
-    assert not driver.last(effects.PlanRequested).fresh
+    assert not driver.last(effects.PlanRequested).query_catalog
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)

@@ -29,6 +29,7 @@ from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.match import Variant, make_variant
 from segue.controller.routing.plan import Plan
 from segue.controller.routing.planner import plan_request
+from segue.controller.routing.prefix_index import PrefixIndex
 
 FULL = LayerGroup("full-kv1-d64-float32", (1, 3), 0, 1, 64, "float32")
 WINDOW = LayerGroup("w300-kv1-d64-float32", (0, 2), 300, 1, 64, "float32")
@@ -105,14 +106,21 @@ def best_of(plan: Plan) -> Candidate:
     return plan.ranked[0].candidate
 
 
+def holders(index: PrefixIndex, prefix: str) -> set[tuple[str, Tier]]:
+    """Return each worker and tier in which the index lists a prefix."""
+    by_tier = {Tier.GPU: index.in_gpu(prefix), Tier.RAM: index.in_ram(prefix), Tier.INFLIGHT: index.arrivals(prefix)}
+    return {(worker, tier) for tier, workers in by_tier.items() for worker in workers}
+
+
 def pruned_counts(plan: Plan) -> dict[str, int]:
     return {pruned.reason: pruned.count for pruned in plan.pruned}
 
 
 def offer(fleet: Fleet, request: GenerationRequest, now_ms: float = 0.0, **options: Any) -> Candidate:
     """Plan a request and account for its best candidate as offered and accepted."""
-    best, assignment = best_of(plan_for(fleet, request, now_ms, **options)), AssignmentId(request.request_id, 1)
-    fleet.account(LoadAssumed(assignment, best), now_ms)
+    plan = plan_for(fleet, request, now_ms, **options)
+    best, assignment = best_of(plan), AssignmentId(request.request_id, 1)
+    fleet.account(LoadAssumed(assignment, best, plan.prompt), now_ms)
     fleet.account(OfferAccepted(assignment), now_ms)
     return best
 

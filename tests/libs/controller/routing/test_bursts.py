@@ -71,7 +71,7 @@ def test_two_routers_choose_the_same_leaders_and_hold_further_requests() -> None
 
 def test_planning_alone_starts_no_burst() -> None:
     fleet = idle_fleet()
-    assert plan_for(fleet, member(0)).leads
+    assert plan_for(fleet, member(0)).is_leader
     assert fleet.active_burst(CHUNKS, 0) is None
 
 
@@ -188,8 +188,9 @@ def test_a_conversation_that_continues_during_a_burst_stays_on_its_worker() -> N
 
 def test_a_retried_request_counts_only_for_its_last_worker() -> None:
     fleet = idle_fleet(2)
-    for attempt, option in enumerate(plan_for(fleet, member(0)).ranked, 1):
-        fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate), 0)
+    plan = plan_for(fleet, member(0))
+    for attempt, option in enumerate(plan.ranked, 1):
+        fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate, plan.prompt), 0)
         fleet.account(LoadReleased(AssignmentId("r0", attempt)), 0)
         burst = fleet.active_burst(CHUNKS, 0)
         assert burst is not None and +burst.counts == {option.candidate.worker: 1}

@@ -10,7 +10,7 @@ from segue.controller.discovery import WorkerRemoved
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
 from segue.controller.routing.fleet import Fleet
-from tests.libs.controller.routing.support import best_of, heartbeat, make_request, observe, offer, plan_for
+from tests.libs.controller.routing.support import best_of, heartbeat, holders, make_request, observe, offer, plan_for
 
 FIRST, SECOND = AssignmentId("a", 1), AssignmentId("b", 1)
 # This candidate adds 25 ms of work.
@@ -89,9 +89,9 @@ def test_only_the_current_process_can_invalidate_its_prefix(tier: Tier) -> None:
     fleet = observe(Fleet(), heartbeat("w", epoch=2, resident=(Resident("p", 256, tier, "f"),)))
     candidate = replace(CANDIDATE, tier=tier, prefix_hash="p")
     fleet.invalidate_prefix("r", candidate)
-    assert fleet.index.holders("p") == {"w": {tier}}
+    assert holders(fleet.index, "p") == {("w", tier)}
     fleet.invalidate_prefix("r", replace(candidate, epoch=2))
-    assert fleet.index.holders("p") == {}
+    assert not holders(fleet.index, "p")
 
 
 def test_a_restarted_worker_starts_from_scratch() -> None:

@@ -96,14 +96,16 @@ def test_a_short_uncached_prompt_is_still_looked_up(length: int) -> None:
 
 def test_a_plan_is_reduced_to_gpu_hits_only_if_one_of_them_wins() -> None:
     fleet = observe(Fleet(), heartbeat("w0", resident=(prefix_of(512),)), heartbeat("w1"))
-    reduced = gpu_only_plan(REQUEST, plan_for(fleet, REQUEST), ())
-    assert reduced is not None and reduced.partial and len(reduced.ranked) == 1
+    plan = plan_for(fleet, REQUEST)
+    reduced = gpu_only_plan(REQUEST, plan, ())
+    assert reduced is not None and reduced.is_fast_path and len(reduced.ranked) == 1
+    assert reduced.prompt is plan.prompt and plan.prompt.chunks
     assert gpu_only_plan(REQUEST, plan_for(fleet, REQUEST, avoid=["w0"]), ["w0"]) is None
 
 
 def test_the_preferred_worker_wins_unless_it_is_unusable() -> None:
     fleet = observe(Fleet(), heartbeat("idle"), heartbeat("busy", load=Load(500)), heartbeat("leaving", draining=True))
     plan = plan_for(fleet, replace(REQUEST, preferred_worker="busy"))
-    assert best_of(plan).worker == "busy" and plan.partial
+    assert best_of(plan).worker == "busy" and plan.is_fast_path
     for worker in ("busy", "leaving", "unknown"):
         assert best_of(plan_for(fleet, replace(REQUEST, preferred_worker=worker), avoid=["busy"])).worker == "idle"

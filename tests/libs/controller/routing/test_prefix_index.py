@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from segue.controller.protocol import Gone, Resident, Tier
 from segue.controller.routing.prefix_index import PrefixIndex
-from tests.libs.controller.routing.support import heartbeat
+from tests.libs.controller.routing.support import heartbeat, holders
 
 PREFIXES = {"p": 256, "q": 512, "r": 528, "s": 528, "t": 16}
 OPERATIONS = st.tuples(
@@ -35,14 +35,8 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, str,
         if tier is Tier.GPU:
             expected.discard((worker, prefix, Tier.INFLIGHT))
 
-    actual = {
-        (worker, prefix, tier)
-        for prefix in PREFIXES
-        for worker, tiers in index.holders(prefix).items()
-        for tier in tiers
-    }
+    actual = {(worker, prefix, tier) for prefix in PREFIXES for worker, tier in holders(index, prefix)}
     assert actual == expected
-    assert len(index) == len({prefix for _, prefix, _ in expected})
     assert index.count("a") == len({prefix for worker, prefix, _ in expected if worker == "a"})
     assert set(index.tail_ends) == {PREFIXES[prefix] for _, prefix, _ in expected} - {256, 512}
 
@@ -56,7 +50,7 @@ def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
 def test_tiers_that_the_catalog_tracks_are_ignored() -> None:
     index = PrefixIndex()
     index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.SSD, "f"),), gone=(Gone("q", Tier.SSD),)), 0, False)
-    assert len(index) == 0
+    assert index.count("w") == 0
 
 
 def test_ram_is_tracked_per_layer_group() -> None:

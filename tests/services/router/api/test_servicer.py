@@ -113,7 +113,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         warm.send_heartbeat()
         cold.load = replace(cold.load, queue_ms=40.0)
         cold.send_heartbeat()
-        await eventually(lambda: len(harness.router.monitor.fleet.index) == 1, "residency")
+        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
         await eventually(lambda: harness.router.monitor.fleet.views()["w1"].load.queue_ms == 40.0, "load")
         response = await explain(harness, tokens)
         assert response.revision == harness.catalog.revision and response.infeasible == ""
@@ -189,7 +189,7 @@ async def test_list_workers() -> None:
     async with running(None, None) as harness:
         harness.worker.resident = (Resident("ef" * 32, 256, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await eventually(lambda: len(harness.router.monitor.fleet.index) == 1, "residency")
+        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "all tunnels")
         response = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
         assert response.revision == harness.catalog.revision

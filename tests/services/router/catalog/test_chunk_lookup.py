@@ -59,7 +59,7 @@ async def test_resident_prefix_skips_the_lookup() -> None:
         chain = plan(root(FINGERPRINT, "00" * 32), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
-        await eventually(lambda: len(harness.router.monitor.fleet.index) == 1, "residency")
+        await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
         assert (await run_request(harness)).offer.candidate.tier is Tier.GPU
         assert harness.catalog.lookups == []
         assert harness.metric("lookups_total", result="covered") == 1
@@ -103,7 +103,7 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.index
-        await eventually(lambda: len(index) == 1, "residency")
+        await eventually(lambda: index.count("w0") == 1, "residency")
         stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
         job = await harness.worker.next()
         assert job.offer.candidate.tier is Tier.GPU
@@ -111,8 +111,8 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
             job.send(OfferReply(job.offer.assignment, epoch, False, DeclineReason.PREFIX_GONE, "scripted"))
             if epoch == 2:
                 await eventually(lambda: harness.fenced("wrong-epoch") == 1, "reply from the wrong epoch ignored")
-                assert len(index) == 1
-        await eventually(lambda: len(index) == 0, "prefix removed")
+                assert index.count("w0") == 1
+        await eventually(lambda: index.count("w0") == 0, "prefix removed")
         (await harness.worker.next()).run()
         await stream.completed(2)
 

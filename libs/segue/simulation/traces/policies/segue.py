@@ -31,6 +31,7 @@ from segue.controller.protocol import (
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import RoutingKnobs
 from segue.controller.routing.match import Variant
+from segue.controller.routing.plan import HeldPrefix, Plan
 from segue.controller.routing.planner import plan_request
 from segue.simulation.traces.cache import ClusterStorage
 from segue.simulation.traces.costs import Costs, TierSet, Transfer
@@ -70,14 +71,21 @@ class SeguePolicy(Policy):
             self.on_report(WorkerReport(worker), 0.0)
 
     def choose(self, index: int, request: TraceRequest, now_ms: float) -> int:
-        assignment = AssignmentId(f"{self._seed}-{index}", 1)
+        return self.assign(index, self.plan(index, request, now_ms), now_ms)
+
+    def plan(self, index: int, request: TraceRequest, now_ms: float, held: HeldPrefix | None = None) -> Plan:
+        """Rank the workers for the request at this position in the trace."""
         # Routing needs only the number of tokens, because the hashes come from the trace.
         tokens = (0,) * request.input_tokens
-        generation = GenerationRequest(assignment.request_id, "m", tokens, len(tokens), max(1, request.output_tokens))
+        generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
         chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)))
         variant = Variant(_MODEL, chain, tuple(self._catalog_entries(request, chain, now_ms)))
-        best = plan_request(generation, [variant], self._fleet, now_ms).ranked[0].candidate
-        self._fleet.account(LoadAssumed(assignment, best), now_ms)
+        return plan_request(generation, [variant], self._fleet, now_ms, held=held)
+
+    def assign(self, index: int, plan: Plan, now_ms: float) -> int:
+        """Record that the plan's best candidate has accepted the request, and return its worker's index."""
+        assignment, best = AssignmentId(self._request_id(index), 1), plan.ranked[0].candidate
+        self._fleet.account(LoadAssumed(assignment, best, plan.prompt), now_ms)
         self._fleet.account(OfferAccepted(assignment), now_ms + 2 * self._costs.network_ms)
         self._running[index] = (assignment, best)
         return self._worker_ids.index(best.worker)
@@ -88,7 +96,7 @@ class SeguePolicy(Policy):
             self._ssd_replicas[block][report.worker] = replica
         for block in report.ssd.evicted:
             self._ssd_replicas[block].pop(report.worker, None)
-        self._fleet.observe(HeartbeatAccepted(self._heartbeat(report), reset=False, apply_resident=True), now_ms)
+        self._fleet.observe(HeartbeatAccepted(self.heartbeat(report), reset=False, apply_resident=True), now_ms)
 
     def on_finished(self, worker: int, job: Job, now_ms: float) -> None:
         assignment, candidate = self._running.pop(job.index)
@@ -103,16 +111,8 @@ class SeguePolicy(Policy):
         self._fleet.account(AttemptMeasured(assignment, candidate, timings), now_ms)
         self._fleet.account(LoadReleased(assignment), now_ms)
 
-    def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[ChunkEntry]:
-        for block, chunk in zip(request.blocks, chain.chunks, strict=False):
-            replicas = tuple(self._ssd_replicas[block].values())
-            uploaded = self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms <= now_ms
-            if not replicas and not uploaded:
-                return
-            receipts = (_RECEIPT,) if uploaded else ()
-            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
-
-    def _heartbeat(self, report: WorkerReport) -> Heartbeat:
+    def heartbeat(self, report: WorkerReport) -> Heartbeat:
+        """Translate a simulated worker's report into the heartbeat that a real worker would send."""
         costs, errors, model = self._costs, report.errors, _MODEL.fingerprint
         # The index uses a prefix's length only to recognize partial chunks, so any whole number of chunks will do.
         resident = [
@@ -143,6 +143,18 @@ class SeguePolicy(Policy):
             bytes_per_token=_BYTES_PER_TOKEN,
             max_num_batched_tokens=costs.max_num_batched_tokens,
         )
+
+    def _request_id(self, index: int) -> str:
+        return f"{self._seed}-{index}"
+
+    def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[ChunkEntry]:
+        for block, chunk in zip(request.blocks, chain.chunks, strict=False):
+            replicas = tuple(self._ssd_replicas[block].values())
+            uploaded = self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms <= now_ms
+            if not replicas and not uploaded:
+                return
+            receipts = (_RECEIPT,) if uploaded else ()
+            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
 
 
 def _chunks(request: TraceRequest) -> Iterator[chains.Node]:
