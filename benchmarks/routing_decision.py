@@ -79,7 +79,7 @@ def _heartbeat(worker: str, resident: Sequence[Resident], rng: random.Random) ->
         worker=worker,
         epoch=1,
         sequence=1,
-        node=worker,
+        volume_id=worker,
         load=Load(rng.uniform(0, 400), active=rng.randint(0, 8), pages=Pages(20_000, 10_000, evictable=9_000)),
         lanes=16,
         page_tokens=16,

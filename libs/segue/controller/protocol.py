@@ -415,7 +415,7 @@ class Heartbeat:
     epoch: int
     sequence: int
     version: int = 1
-    node: str = ""
+    volume_id: str = ""
     draining: bool = False
     load: Load = Load()
     lanes: int = 0

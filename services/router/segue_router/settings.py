@@ -108,4 +108,4 @@ class RouterSettings(ServiceSettings):
 
     def fact_knobs(self) -> FactKnobs:
         """Return the parameters of the chunk entry cache."""
-        return FactKnobs(nodes=self.fact_cache_size)
+        return FactKnobs(max_entries=self.fact_cache_size)

@@ -37,7 +37,7 @@ def initial_tiebreak(
     """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
     if held is not None:
         return TieBreak(held.prefix)
-    chain, entries = match.variant.chain, match.variant.nodes
+    chain, entries = match.variant.chain, match.variant.entries
     cached = max([entries[-1].chunk.end if entries else 0, *match.local_tokens.values()])
     new_tokens = chain.full_end - cached
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:

@@ -19,7 +19,7 @@ from segue.controller.routing.knobs import FACT_KNOBS, FactKnobs
 class KnownPrefix:
     """Cached entries for the leading chunks of a prompt, and whether any of them is stale."""
 
-    nodes: tuple[ChunkEntry, ...]
+    entries: tuple[ChunkEntry, ...]
     stale: bool
 
 
@@ -28,36 +28,36 @@ class FactCache:
 
     def __init__(self, knobs: FactKnobs = FACT_KNOBS) -> None:
         self.knobs = knobs
-        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(knobs.nodes)
+        self._entries: LRUCache[tuple[str, str], tuple[ChunkEntry, float]] = LRUCache(knobs.max_entries)
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def put(self, fingerprint: str, nodes: Iterable[ChunkEntry], now_ms: float) -> None:
+    def put(self, fingerprint: str, entries: Iterable[ChunkEntry], now_ms: float) -> None:
         """Store the entries that a catalog lookup has just returned."""
-        if self.knobs.nodes:
-            for node in nodes:
-                self._entries[fingerprint, node.chunk.hash] = (node, now_ms)
+        if self.knobs.max_entries:
+            for entry in entries:
+                self._entries[fingerprint, entry.chunk.hash] = (entry, now_ms)
 
     def forget(self, fingerprint: str, hashes: Iterable[str]) -> None:
         """Drop the entries of chunks that the catalog no longer has."""
         for chunk_hash in hashes:
             self._entries.pop((fingerprint, chunk_hash), None)
 
-    def node(self, fingerprint: str, chunk_hash: str) -> ChunkEntry | None:
+    def entry(self, fingerprint: str, chunk_hash: str) -> ChunkEntry | None:
         """Return the entry of one chunk if it is cached, however old."""
         cached = self._entries.get((fingerprint, chunk_hash))
         return cached[0] if cached else None
 
     def known(self, fingerprint: str, hashes: Sequence[str], now_ms: float) -> KnownPrefix:
         """Return the entries for `hashes` up to the first one that is not cached."""
-        nodes: list[ChunkEntry] = []
+        entries: list[ChunkEntry] = []
         stale = False
         for chunk_hash in hashes:
             cached = self._entries.get((fingerprint, chunk_hash))
             if cached is None:
                 break
-            node, stored_ms = cached
-            nodes.append(node)
+            entry, stored_ms = cached
+            entries.append(entry)
             stale = stale or now_ms - stored_ms >= self.knobs.replica_ttl_ms
-        return KnownPrefix(tuple(nodes), stale)
+        return KnownPrefix(tuple(entries), stale)

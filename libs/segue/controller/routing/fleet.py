@@ -148,8 +148,8 @@ class Fleet:
         elif accepted.reset:
             self.index.forget(worker)
         self._release_volume(view)
-        if heartbeat.node:
-            self._volume_owners[heartbeat.node] = worker
+        if heartbeat.volume_id:
+            self._volume_owners[heartbeat.volume_id] = worker
         for assignment, assumed in list(view.assumed_loads.items()):
             if self._is_settled(assumed, now_ms):
                 self._drop_assumed_load(view, assignment)
@@ -266,8 +266,8 @@ class Fleet:
         return view if view is not None and view.heartbeat.epoch == epoch else None
 
     def _release_volume(self, view: WorkerView) -> None:
-        if self._volume_owners.get(view.heartbeat.node) == view.worker:
-            del self._volume_owners[view.heartbeat.node]
+        if self._volume_owners.get(view.heartbeat.volume_id) == view.worker:
+            del self._volume_owners[view.heartbeat.volume_id]
 
     def _remove(self, view: WorkerView) -> None:
         del self._views[view.worker]

@@ -33,11 +33,11 @@ class FactKnobs:
     """Parameters of `fact_cache.FactCache`.
 
     Attributes:
-        nodes: Maximum number of cached chunk entries; 0 disables the cache.
+        max_entries: Maximum number of cached chunk entries; 0 disables the cache.
         replica_ttl_ms: Age at which an entry's list of SSD replicas should be looked up again.
     """
 
-    nodes: int = 200_000
+    max_entries: int = 200_000
     replica_ttl_ms: float = 5_000.0
 
 

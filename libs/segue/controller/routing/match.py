@@ -30,18 +30,18 @@ class Variant:
     Attributes:
         model: The variant.
         chain: The hash chain over all input tokens but the last, which is always computed.
-        nodes: The catalog's entries for the leading chunks of the chain.
-        tail: The catalog's entry for a partial chunk directly after `nodes`.
+        entries: The catalog's entries for the leading chunks of the chain.
+        tail: The catalog's entry for a partial chunk directly after `entries`.
     """
 
     model: Model
     chain: chains.Chain
-    nodes: tuple[ChunkEntry, ...] = ()
+    entries: tuple[ChunkEntry, ...] = ()
     tail: ChunkEntry | None = None
 
 
 def make_variant(
-    model: Model, request: GenerationRequest, nodes: Sequence[ChunkEntry] = (), tail: ChunkEntry | None = None
+    model: Model, request: GenerationRequest, entries: Sequence[ChunkEntry] = (), tail: ChunkEntry | None = None
 ) -> Variant:
     """Hash a request's prompt for one model variant.
 
@@ -49,7 +49,7 @@ def make_variant(
         IdentityError: If the tenant salt or the fingerprint is malformed.
     """
     root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT)
-    return Variant(model, chains.plan(root, request.tokens[: request.processed]), tuple(nodes), tail)
+    return Variant(model, chains.plan(root, request.tokens[: request.processed]), tuple(entries), tail)
 
 
 class Prefix(NamedTuple):
@@ -157,7 +157,7 @@ def page_prefixes(request: GenerationRequest, parent: Prefix, index: PrefixIndex
 
 
 def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
-    entries = list(variant.nodes[: len(variant.chain.chunks)])
+    entries = list(variant.entries[: len(variant.chain.chunks)])
     catalog_end = entries[-1].chunk.end if entries else 0
     if variant.tail is not None and variant.tail.chunk.start == catalog_end:
         entries.append(variant.tail)

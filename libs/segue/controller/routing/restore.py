@@ -110,7 +110,7 @@ class OfferChains:
     def _peer_hints(self, groups: Sequence[Copies]) -> Iterator[Replica]:
         for copies in groups:
             for peer in sorted(copies.ram)[:_MAX_PEER_HINTS]:
-                volume_id = self._fleet.views()[peer].heartbeat.node
+                volume_id = self._fleet.views()[peer].heartbeat.volume_id
                 if volume_id and peer not in copies.ssd:
                     yield Replica(volume_id, copies.group.name, ReplicaState.READY, "")
 

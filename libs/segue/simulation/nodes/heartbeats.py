@@ -34,7 +34,7 @@ class HeartbeatStream:
             worker=spec.name,
             epoch=epoch,
             sequence=self.sequence,
-            node=spec.name,
+            volume_id=spec.name,
             draining=draining,
             load=load,
             lanes=spec.lanes,

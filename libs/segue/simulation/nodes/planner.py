@@ -75,18 +75,18 @@ class Planner:
 
     def _with_catalog_entries(self, variant: Variant) -> Variant:
         """Look up the prompt's chunks in the catalog, and cache the result."""
-        nodes, tail = self.env.storage.catalog.look_up(variant.chain)
-        self.facts.put(workload.FINGERPRINT, nodes if tail is None else (*nodes, tail), self.env.queue.now)
-        return replace(variant, nodes=nodes, tail=tail)
+        entries, tail = self.env.storage.catalog.look_up(variant.chain)
+        self.facts.put(workload.FINGERPRINT, entries if tail is None else (*entries, tail), self.env.queue.now)
+        return replace(variant, entries=entries, tail=tail)
 
     def _with_cached_entries(self, variant: Variant) -> Variant:
         """Look up the prompt's chunks in the results of earlier lookups."""
         hashes = [chunk.hash for chunk in variant.chain.chunks]
-        nodes = self.facts.known(workload.FINGERPRINT, hashes, self.env.queue.now).nodes
-        if len(nodes) < len(hashes):
-            return replace(variant, nodes=nodes)
-        tails = (self.facts.node(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
-        return replace(variant, nodes=nodes, tail=next((tail for tail in tails if tail is not None), None))
+        entries = self.facts.known(workload.FINGERPRINT, hashes, self.env.queue.now).entries
+        if len(entries) < len(hashes):
+            return replace(variant, entries=entries)
+        tails = (self.facts.entry(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
+        return replace(variant, entries=entries, tail=next((tail for tail in tails if tail is not None), None))
 
     def _can_skip_lookup(self, effect: PlanRequested) -> bool:
         """Return whether to take the fast path. A held request does not, because it waits to fetch from a peer."""

@@ -37,10 +37,10 @@ def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
     """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage."""
     chain = variant.chain
     message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
-    durable = {node.chunk.hash for node in variant.nodes if node.chunk.receipts}
+    durable = {entry.chunk.hash for entry in variant.entries if entry.chunk.receipts}
     for node in chain.chunks:
         message.nodes.append(_chain_node(node, node.hash in durable))
-    known_end = variant.nodes[-1].chunk.end if variant.nodes else 0
+    known_end = variant.entries[-1].chunk.end if variant.entries else 0
     stored_tail = variant.tail
     if stored_tail is not None and known_end == chain.full_end:
         tail = stored_tail.chunk

@@ -59,8 +59,8 @@ class ChunkLookup:
 
     def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
         """Return `variant` with the prompt's cached chunk entries filled in."""
-        nodes, _ = self._cached_chunks(variant)
-        return replace(variant, nodes=nodes, tail=self._cached_tail(variant, nodes, request))
+        entries, _ = self._cached_chunks(variant)
+        return replace(variant, entries=entries, tail=self._cached_tail(variant, entries, request))
 
     async def lookup(
         self, variant: Variant, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
@@ -73,27 +73,27 @@ class ChunkLookup:
             budget_s: Maximum wait. A later response still fills the cache for the next request.
             force_refresh: Fetch the whole chain even if it is cached.
         """
-        nodes, stale = self._cached_chunks(variant)
-        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, nodes))
+        entries, stale = self._cached_chunks(variant)
+        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, entries))
         if shared is not None:
-            started_ms, cached_before = now_ms(), len(nodes)
+            started_ms, cached_before = now_ms(), len(entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
-            nodes, stale = self._cached_chunks(variant)
+            entries, stale = self._cached_chunks(variant)
             # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
-            if len(nodes) <= cached_before or self._is_fully_cached(variant, nodes, request):
+            if len(entries) <= cached_before or self._is_fully_cached(variant, entries, request):
                 return LookupResult(self.from_cache(variant, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
         refresh_all = force_refresh or stale
-        if not refresh_all and self._is_fully_cached(variant, nodes, request):
+        if not refresh_all and self._is_fully_cached(variant, entries, request):
             return LookupResult(self.from_cache(variant, request))
         if self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
         fetch = _Fetch()
         self._in_flight += 1
-        fetch.task = self._spawn(self._fetch(variant, request, () if refresh_all else nodes, fetch), "chunk lookup")
-        first_hash = _first_uncached_hash(variant, nodes)
+        fetch.task = self._spawn(self._fetch(variant, request, () if refresh_all else entries, fetch), "chunk lookup")
+        first_hash = _first_uncached_hash(variant, entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
             fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
@@ -108,31 +108,31 @@ class ChunkLookup:
         """Return the cached entries of the leading full chunks, and whether any of them is stale."""
         hashes = [node.hash for node in variant.chain.chunks]
         cached = self.cache.known(variant.model.fingerprint, hashes, now_ms())
-        return cached.nodes, cached.stale
+        return cached.entries, cached.stale
 
     def _cached_tail(
-        self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest
+        self, variant: Variant, entries: tuple[ChunkEntry, ...], request: GenerationRequest
     ) -> ChunkEntry | None:
-        """Return the longest cached tail chunk that follows `nodes`."""
-        end = nodes[-1].chunk.end if nodes else 0
+        """Return the longest cached tail chunk that follows `entries`."""
+        end = entries[-1].chunk.end if entries else 0
         rest = request.tokens[end : request.processed]
         if len(rest) < TAIL_TOKENS:
             return None
-        last = nodes[-1].chunk.hash if nodes else variant.chain.base
+        last = entries[-1].chunk.hash if entries else variant.chain.base
         for tail in reversed(tails_after(last, rest, end)):
-            node = self.cache.node(variant.model.fingerprint, tail.hash)
-            if node is not None:
-                return node
+            entry = self.cache.entry(variant.model.fingerprint, tail.hash)
+            if entry is not None:
+                return entry
         return None
 
-    def _is_fully_cached(self, variant: Variant, nodes: tuple[ChunkEntry, ...], request: GenerationRequest) -> bool:
+    def _is_fully_cached(self, variant: Variant, entries: tuple[ChunkEntry, ...], request: GenerationRequest) -> bool:
         """Return whether every full chunk and the longest possible tail are cached."""
-        if len(nodes) < len(variant.chain.chunks):
+        if len(entries) < len(variant.chain.chunks):
             return False
         longest = (request.processed - variant.chain.full_end) // TAIL_TOKENS * TAIL_TOKENS
         if not longest:
             return True
-        tail = self._cached_tail(variant, nodes, request)
+        tail = self._cached_tail(variant, entries, request)
         return tail is not None and tail.chunk.end == variant.chain.full_end + longest
 
     async def _fetch(
@@ -155,13 +155,13 @@ class ChunkLookup:
             return
         finally:
             self._in_flight -= 1
-        nodes = [from_proto(ChunkEntry, node) for node in response.entries]
+        entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
         if not cached:
             # The response covers the whole prompt, so cached chunks that it omits were garbage-collected.
-            self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(nodes) :]))
+            self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(entries) :]))
         if response.HasField("tail"):
-            nodes.append(from_proto(ChunkEntry, response.tail))
-        self.cache.put(fingerprint, nodes, now_ms())
+            entries.append(from_proto(ChunkEntry, response.tail))
+        self.cache.put(fingerprint, entries, now_ms())
         fetch.revision = int(response.revision)
 
 

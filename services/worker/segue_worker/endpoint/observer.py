@@ -85,7 +85,7 @@ class Observer:
             worker=self.worker_id,
             epoch=self._machine.epoch,
             sequence=sequence,
-            node=self._storage.volume_id,
+            volume_id=self._storage.volume_id,
             draining=self._machine.draining,
             load=self.load(),
             lanes=self.info.lanes,

@@ -49,7 +49,7 @@ def heartbeat(worker: str, **changes: Any) -> Heartbeat:
         worker=worker,
         epoch=1,
         sequence=1,
-        node=f"volume-{worker}",
+        volume_id=f"volume-{worker}",
         load=Load(pages=Pages(1_000, 1_000)),
         lanes=8,
         page_tokens=16,
@@ -144,15 +144,15 @@ def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
     names = [f"w{index}" for index in range(workers or rng.randint(1, 5))]
     complete = stored_variant(request, on_ssd=names[:5], tail=rng.random() < 0.5)
     entries = []
-    for entry in complete.nodes[: rng.randint(0, len(complete.nodes))]:
+    for entry in complete.entries[: rng.randint(0, len(complete.entries))]:
         receipts = tuple(
             receipt for receipt in entry.chunk.receipts if receipt.group == FULL.name or rng.random() < 0.7
         )
         replicas = tuple(replica for replica in entry.replicas if rng.random() < 0.4)
         entries.append(ChunkEntry(replace(entry.chunk, receipts=receipts), replicas))
-    tail = complete.tail if len(entries) == len(complete.nodes) else None
+    tail = complete.tail if len(entries) == len(complete.entries) else None
     heartbeats = [_random_heartbeat(name, request, rng, has_cache=index < 12) for index, name in enumerate(names)]
-    return Case(request, replace(complete, nodes=tuple(entries), tail=tail), heartbeats)
+    return Case(request, replace(complete, entries=tuple(entries), tail=tail), heartbeats)
 
 
 def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Random, has_cache: bool) -> Heartbeat:

@@ -12,14 +12,14 @@ def entries(hashes: str) -> tuple[ChunkEntry, ...]:
 
 
 def test_the_least_recently_used_entry_is_evicted() -> None:
-    cache = FactCache(FactKnobs(nodes=3))
+    cache = FactCache(FactKnobs(max_entries=3))
     cache.put("f", entries("abc"), 0)
-    assert cache.known("f", ["a", "b", "missing", "c"], 0).nodes == entries("ab")
-    assert cache.known("other", ["a"], 0).nodes == ()
+    assert cache.known("f", ["a", "b", "missing", "c"], 0).entries == entries("ab")
+    assert cache.known("other", ["a"], 0).entries == ()
     cache.put("f", entries("d"), 0)
-    assert cache.node("f", "c") is None and len(cache) == 3
+    assert cache.entry("f", "c") is None and len(cache) == 3
     cache.forget("f", ["a"])
-    assert cache.node("f", "a") is None
+    assert cache.entry("f", "a") is None
 
 
 def test_an_entry_is_stale_after_the_replica_ttl() -> None:
@@ -31,6 +31,6 @@ def test_an_entry_is_stale_after_the_replica_ttl() -> None:
 
 
 def test_a_size_of_zero_disables_the_cache() -> None:
-    cache = FactCache(FactKnobs(nodes=0))
+    cache = FactCache(FactKnobs(max_entries=0))
     cache.put("f", entries("a"), 0)
     assert len(cache) == 0

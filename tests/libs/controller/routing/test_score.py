@@ -49,9 +49,9 @@ class BruteForce:
         variant = case.variant
         unlisted = [
             ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
-            for chunk in variant.chain.chunks[len(variant.nodes) :]
+            for chunk in variant.chain.chunks[len(variant.entries) :]
         ]
-        self.entries = [*variant.nodes, *([variant.tail] if variant.tail else unlisted)]
+        self.entries = [*variant.entries, *([variant.tail] if variant.tail else unlisted)]
 
     def best_ms(self) -> float:
         gpu_tokens = max((entry.end for entry in self.worker.resident if entry.tier is Tier.GPU), default=0)
@@ -79,7 +79,7 @@ class BruteForce:
         for holder in self.case.heartbeats:
             if any(held.hash == entry.chunk.hash and held.tier is Tier.RAM for held in holder.resident):
                 tiers.add(Tier.RAM if holder is self.worker else Tier.PEER)
-            if any((replica.volume_id, replica.group) == (holder.node, group) for replica in entry.replicas):
+            if any((replica.volume_id, replica.group) == (holder.volume_id, group) for replica in entry.replicas):
                 tiers.add(Tier.SSD if holder is self.worker else Tier.PEER)
         if Tier.PEER not in self.costs:
             tiers.discard(Tier.PEER)

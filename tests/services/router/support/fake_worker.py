@@ -176,7 +176,7 @@ class ScriptedWorker:
             address=self.address,
             family="ipv4",
             models=[FINGERPRINT],
-            volume_id=self.heartbeat.node,
+            volume_id=self.heartbeat.volume_id,
         )
 
     async def start(self) -> None:

@@ -128,7 +128,7 @@ class SeguePolicy(Policy):
             worker=self._worker_ids[report.worker],
             epoch=1,
             sequence=1,
-            node=self._worker_ids[report.worker],
+            volume_id=self._worker_ids[report.worker],
             load=Load(report.queue_ms * errors.queue, report.active),
             lanes=costs.lanes,
             models=(model,),
