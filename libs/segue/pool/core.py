@@ -86,12 +86,14 @@ class PoolCore:
     Not reentrant. Times are the caller's monotonic seconds. The components are public so that telemetry can read them.
     """
 
-    def __init__(self, policy: PoolPolicy, rng: RandomSource, now: float = 0.0, tick_s: float = TICK_S) -> None:
+    def __init__(
+        self, policy: PoolPolicy, rng: RandomSource, now: float = 0.0, tick_s: float = TICK_S, cpus: int = 1
+    ) -> None:
         self.policy = policy
         self.debouncer = MapDebouncer()
         self.endpoints = EndpointSet()
         self.inventory = Inventory()
-        self.floors = Floors()
+        self.floors = Floors(cpus)
         self.targets: dict[EndpointKey, FloorTarget] = {}
         self.refill = Refill()
         self.probes = Probes()

@@ -54,9 +54,10 @@ class CellActivity:
 
 
 class Floors:
-    """Tracks the activity of each cell and derives the floors from it."""
+    """Tracks the activity of each cell and derives the floors from it. `cpus` sets the default cap."""
 
-    def __init__(self) -> None:
+    def __init__(self, cpus: int = 1) -> None:
+        self._cpus = cpus
         self.cells: dict[Cell, CellActivity] = {}
         self._unreachable: frozenset[EndpointKey] = frozenset()
 
@@ -107,7 +108,7 @@ class Floors:
         requested = {
             endpoint.key: self._base_target(policy, endpoint, endpoint.key in sole, now) for endpoint in endpoints
         }
-        return _apply_cap(policy, endpoints, _ensure_minimum(policy, endpoints, requested))
+        return _apply_cap(policy, policy.cap(self._cpus), endpoints, _ensure_minimum(policy, endpoints, requested))
 
     def _base_target(self, policy: PoolPolicy, endpoint: Endpoint, sole: bool, now: float) -> FloorTarget:
         target = self._by_activity(policy, endpoint, now)
@@ -172,10 +173,9 @@ def _ensure_minimum(
 
 
 def _apply_cap(
-    policy: PoolPolicy, endpoints: Sequence[Endpoint], requested: dict[EndpointKey, FloorTarget]
+    policy: PoolPolicy, cap: int, endpoints: Sequence[Endpoint], requested: dict[EndpointKey, FloorTarget]
 ) -> dict[EndpointKey, FloorTarget]:
     """Fit the floors under the cap: grant each cell its minimum, then one writer per endpoint in each round."""
-    cap = policy.cap
     if sum(target.count for target in requested.values()) <= cap:
         return requested
     granted: Counter[EndpointKey] = Counter()

@@ -5,7 +5,6 @@ Names that end in `_s` are in seconds.
 
 from __future__ import annotations
 
-import os
 from enum import StrEnum
 from typing import Self
 
@@ -112,7 +111,6 @@ class PoolPolicy(BaseModel):
         """The effective time after which a draining tunnel is closed even if it has routes."""
         return max(self.drain_ttl_s, self.force_close_s or DEFAULT_FORCE_CLOSE_S)
 
-    @property
-    def cap(self) -> int:
-        """The effective limit on the sum of all floors."""
-        return self.writers_max or DEFAULT_WRITERS_PER_CORE * len(os.sched_getaffinity(0))
+    def cap(self, cpus: int) -> int:
+        """Return the limit on the sum of all floors for a process with this many CPU cores."""
+        return self.writers_max or DEFAULT_WRITERS_PER_CORE * cpus

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -209,7 +210,8 @@ class TunnelPool:
         self._registry = registry
         self._hooks = hooks or Hooks()
         self._clock = clock
-        self._core = PoolCore(policy, rng or random.Random(), clock())  # noqa: S311 - not used for secrets
+        cpus = len(os.sched_getaffinity(0))
+        self._core = PoolCore(policy, rng or random.Random(), clock(), cpus=cpus)  # noqa: S311 - not used for secrets
         self._config = config or TunnelConfig()
         self._guard = PublicationGuard(registry.binding_lock)
         self._connect = connect

@@ -58,19 +58,16 @@ class Registry:
     Args:
         max_connections: Maximum open routes; 0 means no limit.
         cleanup_headroom: Additional permits for routes that are closed but not yet cleaned up.
-        counters: The statistics to update; a new set by default.
     """
 
-    def __init__(
-        self, *, max_connections: int = 0, cleanup_headroom: int = 64, counters: Counters | None = None
-    ) -> None:
+    def __init__(self, *, max_connections: int = 0, cleanup_headroom: int = 64) -> None:
         if max_connections < 0 or cleanup_headroom < 1:
             raise ValueError(
                 f"max_connections must be >= 0 and cleanup_headroom >= 1: {max_connections}, {cleanup_headroom}"
             )
         self.max_connections = max_connections
         self.cleanup_headroom = cleanup_headroom
-        self.counters = counters if counters is not None else Counters()
+        self.counters = Counters()
         self.binding_lock = asyncio.Lock()
         self.tunnels: dict[int, TunnelEntry] = {}
         self.bindings: dict[tuple[int, int], Route] = {}

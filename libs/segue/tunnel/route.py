@@ -1,7 +1,7 @@
 """A route: the bidirectional stream of payloads for one request on a tunnel.
 
-A route has one consumer. It is either a task (`receive`) or a callback (`listen`), which is cheaper when
-many routes each get small payloads. The two send methods differ in how they handle a full send queue:
+A route has one consumer. It is either a task (`receive`) or a callback (`listen`), which is cheaper when many routes
+each get small payloads. The two send methods differ in how they handle a full send queue:
 
 - `try_send` raises, so that the caller can use another tunnel.
 - `post` buffers and merges on the route, and drops the route if that buffer overflows. Token streams use it.

@@ -1,7 +1,5 @@
 """Validation and derived values of the pool's settings."""
 
-import os
-
 import pytest
 
 from segue.pool.policy import PoolPolicy
@@ -33,5 +31,5 @@ def test_force_close_deadline_and_cap_are_derived() -> None:
     assert POLICY.force_close_after_s == 300
     assert POLICY.updated(force_close_s=20).force_close_after_s == 90  # The drain TTL is the lower bound.
     assert POLICY.updated(drain_ttl_s=500).force_close_after_s == 500
-    assert POLICY.updated(writers_max=10).cap == 10
-    assert POLICY.cap == 64 * len(os.sched_getaffinity(0))
+    assert POLICY.updated(writers_max=10).cap(cpus=4) == 10
+    assert POLICY.cap(cpus=4) == 256

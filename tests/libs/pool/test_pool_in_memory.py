@@ -182,6 +182,16 @@ async def test_idle_route_stays_open_until_either_end_closes_it(closer: str) -> 
             assert (usage.routes, usage.bindings, usage.permits) == (0, 0, 0)
 
 
+@pytest.mark.parametrize(("cpus", "floor"), [({0}, 64), ({0, 1}, 128)])
+@virtual_time
+async def test_default_cap_uses_the_detected_cores(monkeypatch: pytest.MonkeyPatch, cpus: set[int], floor: int) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda _pid: cpus)
+    async with memory_pool(TEST_POLICY) as harness:
+        harness.down.add("w0")
+        harness.pool.set_policy(TEST_POLICY.updated(writers_per_endpoint=1000))
+        assert [view.floor for view in harness.pool.status().pool.endpoints] == [floor]
+
+
 @virtual_time
 async def test_broken_invariant_is_reported_once() -> None:
     crashes: list[BaseException] = []

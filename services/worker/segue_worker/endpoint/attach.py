@@ -22,7 +22,6 @@ from segue.tunnel import (
     Carrier,
     Closed,
     CloseReason,
-    Counters,
     Handlers,
     Registry,
     Route,
@@ -56,8 +55,7 @@ class AttachServer:
         self, interpreter: Interpreter, heartbeats: HeartbeatSender, config: TunnelConfig | None = None
     ) -> None:
         self.codec = TunnelCodec()
-        self.counters = Counters()
-        self.registry = Registry(counters=self.counters)
+        self.registry = Registry()
         self.ignored_messages = 0
         self._interpreter = interpreter
         self._heartbeats = heartbeats

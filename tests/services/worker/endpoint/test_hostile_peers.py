@@ -110,7 +110,7 @@ def message_attacks(exchange: Exchange, attacker: Tunnel, rng: random.Random) ->
 
 def counters(worker: RunningWorker) -> Counter[str]:
     """Return all of the worker's counts of rejected input."""
-    counts = tunnel_counters(worker.attach.counters) + prefixed("wire", worker.attach.codec.counts)
+    counts = tunnel_counters(worker.attach.registry.counters) + prefixed("wire", worker.attach.codec.counts)
     counts["ignored"] = worker.attach.ignored_messages
     for (_, fence), count in worker.machine.fence.counts.items():
         counts[f"fence/{fence.value}"] += count
