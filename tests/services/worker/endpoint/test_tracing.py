@@ -19,7 +19,7 @@ TRACEPARENT = "00-" + "4b" * 16 + "-" + "1a" * 8 + "-01"
 async def test_checkpoints_carry_the_trace_of_their_request(traceparent: str) -> None:
     async with running() as worker, connect(worker) as router:
         ranges = []
-        worker.storage.checkpointer.offer = ranges.append
+        worker.storage.checkpointer.enqueue = ranges.append
         await router.generate(tuple(range(600)), traceparent=traceparent)
         await worker.wait_idle()
     assert [(chunk.start, chunk.end) for chunk in ranges] == [(0, 256), (256, 512), (512, 592)]
