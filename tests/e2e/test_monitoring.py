@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 import pytest
 
 from segue.contracts.v1 import router_pb2
+from segue.service.settings import SERVICES
 from segue_cli.embedded.polling import WaitTimeoutError, poll
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, random_prompt
 from tests.support.certificates import Pki
@@ -81,6 +82,18 @@ async def test_promtool_accepts_the_metrics_of_every_service(secured: Deployment
         text = (await secured.http.get(url)).raise_for_status().text
         assert f"# TYPE {job.replace('-', '_')}_" in text
         await asyncio.to_thread(promtool, "check", "metrics", stdin=text)
+
+
+async def test_the_metrics_page_lists_exactly_the_exported_families(secured: Deployment) -> None:
+    page = (REPO_ROOT / "docs/metrics.md").read_text()
+    rows = "".join(re.findall(r"^\| `.*? \|", page, re.MULTILINE))
+    names = re.findall(r"`(segue_[\w<>]+)", rows)
+    documented = {name.replace("<service>", service) for name in names for service in SERVICES}
+    exported = set()
+    for (url,) in metrics_urls(secured).values():
+        text = (await secured.http.get(url)).raise_for_status().text
+        exported.update(re.findall(r"^# TYPE (segue_\w+)", text, re.MULTILINE))
+    assert exported == documented
 
 
 async def test_every_dashboard_query_returns_data(prometheus: Prometheus) -> None:

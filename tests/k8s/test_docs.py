@@ -1,4 +1,4 @@
-"""The settings that the documentation mentions exist."""
+"""The settings that the documentation mentions exist, and the documentation mentions every setting."""
 
 from __future__ import annotations
 
@@ -39,3 +39,15 @@ def test_tuned_settings_exist() -> None:
             assert set(names) <= set(settings_class.model_fields), f"{title}: {row}"
             seen.add(title)
     assert seen == {"Worker", "Router", "Ingress", "Catalog", "All services"}
+
+
+def test_a_page_explains_every_setting() -> None:
+    reference = ROOT / "docs" / "settings.md"
+    pages = {ROOT / "SECURITY.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "api").glob("*.md")} - {reference}
+    text = "".join(page.read_text() for page in pages)
+    unexplained = [
+        name
+        for name in re.findall(r"^\| `(\w+)`", reference.read_text(), re.MULTILINE)
+        if not re.search(rf"`(pool\.)?{name}\b|{ServiceSettings.flag(name)}\b|SEGUE_(\w+_)?{name.upper()}\b", text)
+    ]
+    assert unexplained == []
