@@ -13,7 +13,13 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector
+from prometheus_client import (
+    CollectorRegistry,
+    GCCollector,
+    PlatformCollector,
+    ProcessCollector,
+    disable_created_metrics,
+)
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
@@ -69,6 +75,8 @@ class Metrics:
     """A service's Prometheus registry and HTTP endpoint. The registry is not global, so tests can run several."""
 
     def __init__(self, service: str) -> None:
+        # Each counter and histogram would otherwise have a twin, `_created`, that nothing reads.
+        disable_created_metrics()
         self.registry = CollectorRegistry()
         self._prefix = f"segue_{service}"
         ProcessCollector(registry=self.registry)
