@@ -104,7 +104,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
             tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens
         ),
         response_store=ResponseStoreClient(catalog),
-        token_cache=TokenCache(int(settings.token_cache_bytes)),
+        token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
         grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
     )

@@ -78,6 +78,9 @@ class IngressSettings(ServiceSettings):
         ge=0,
         description="Memory per tenant and model that keeps a chat's token ids stable across turns; 0 disables it",
     )
+    token_cache_max_tenants: int = Field(
+        256, ge=1, description="Maximum (tenant, model) pairs in that cache; the least recently used pair is evicted"
+    )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
         600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"

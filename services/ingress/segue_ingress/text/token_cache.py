@@ -83,7 +83,7 @@ class TokenCache:
         max_scopes: Maximum number of scopes. The least recently used scope is evicted whole.
     """
 
-    def __init__(self, bytes_per_scope: int, max_scopes: int = 256) -> None:
+    def __init__(self, bytes_per_scope: int, max_scopes: int) -> None:
         self._bytes_per_scope = bytes_per_scope
         self._max_scopes = max_scopes
         self._tables: OrderedDict[CacheScope, _ScopeTable] = OrderedDict()
