@@ -6,8 +6,8 @@
 
 A stream that has already delivered tokens is never refused here. It waits for a worker until its deadline.
 
-The pool itself applies no such policy. An offer to a worker that has just lost its tunnels waits there until a tunnel
-connects or the offer times out.
+The same policy applies to an offer whose worker has just lost its tunnels. It waits for a tunnel until the offer
+times out, is dropped at once, or uses a direct call.
 """
 
 from __future__ import annotations
@@ -85,9 +85,10 @@ class NoCoverageHandler:
         self._waits[effect.request_id] = _Wait(started_s, timer)
         return plan
 
-    def needs_direct_call(self, target: WorkerTarget) -> bool:
-        """Return whether an offer to this worker must bypass the pool."""
-        return self._pool.policy.no_coverage is NoCoverage.DIRECT and not self._pool.can_bind(target)
+    def action_for_offer(self, target: WorkerTarget) -> NoCoverage:
+        """Return how to send an offer to this worker. `HOLD` leaves it to the pool, which waits for a tunnel."""
+        action = self._pool.policy.no_coverage
+        return NoCoverage.HOLD if action is NoCoverage.HOLD or self._pool.can_bind(target) else action
 
     def reevaluate(self) -> None:
         """Plan the held requests again after the policy or the endpoint map has changed."""

@@ -30,6 +30,7 @@ from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultR
 from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
 from segue.pool.model import WorkerTarget
+from segue.pool.policy import NoCoverage
 from segue.pool.pool import PoolClosingError, TunnelPool
 from segue.service.logs import get_logger
 from segue.tunnel import (
@@ -149,9 +150,13 @@ class Assignments:
             if assignment.closed.is_set():
                 return
             target = WorkerTarget(assignment.worker, offer.epoch)
-            if self._no_coverage.needs_direct_call(target):
-                await self._relay_direct_call(assignment, offer)
-                return
+            match self._no_coverage.action_for_offer(target):
+                case NoCoverage.DIRECT:
+                    await self._relay_direct_call(assignment, offer)
+                    return
+                case NoCoverage.FAIL:
+                    self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
+                    return
             assignment.route = await self._pool.bind(target, self._codec.encode(offer))
         except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))

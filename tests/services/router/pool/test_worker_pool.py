@@ -414,6 +414,21 @@ async def test_held_request_runs_when_a_worker_appears() -> None:
         await stream.completed(4)
 
 
+async def test_offer_without_a_tunnel_is_dropped_at_once_in_mode_fail() -> None:
+    async with running(None, pool={"no_coverage": "fail"}) as harness:
+        ((first, job),) = await start_streams(harness, harness.worker, 1)  # Its route keeps the worker connected.
+        pool = harness.router.workers.pool
+        with patch.object(harness.router.monitor.fleet, "withhold"):  # Routing has not noticed the drain yet.
+            pool.drain("w0")
+            second = await harness.ingress.submit()
+            await eventually(lambda: harness.metric("attempts_total", outcome="route-dropped") > 0, "dropped")
+        assert harness.metric("pool_routes", state="held") == 0
+        second.cancel()
+        await second.end()
+        job.finish()
+        await first.completed(6)
+
+
 async def test_offer_waits_for_a_tunnel_until_it_times_out() -> None:
     async with running(None) as harness:
         ((first, job),) = await start_streams(harness, harness.worker, 1)  # Its route keeps the worker connected.
