@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import grpc
 import httpx
 
 from segue_cli.demo.admin_client import describe
@@ -111,7 +112,7 @@ class Injector:
     async def _aim(self, fault: Fault) -> None:
         """Wait until the target is in the middle of a stream. Routing may keep it idle, so the wait is limited."""
         self._load.wake()
-        with suppress(TimeoutError, httpx.TransportError):
+        with suppress(TimeoutError, httpx.TransportError, grpc.aio.AioRpcError):
             async with asyncio.timeout(_AIM_TIMEOUT_S):
                 while not await self._is_streaming(fault):
                     if not self._load.running:

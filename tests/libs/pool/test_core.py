@@ -1,6 +1,6 @@
 """Scenarios for the pool's state machine that span minutes to hours of simulated time."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from segue.pool.events import CommitGeneration, EndReason, NoticeKind, SetPolicy, SwapGeneration
+from segue.pool.events import CommitGeneration, Effects, EndReason, NoticeKind, PoolEvent, SetPolicy, SwapGeneration
 from segue.pool.floor import IDLE_S
 from segue.pool.generation import CommitObstacle, Trigger
 from segue.pool.inventory import Contour, Transition
@@ -483,7 +483,16 @@ def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> No
     with closing(Simulation(PoolPolicy(), tick_s=5)) as sim:
         connect_workers(sim, 3)
         InvariantChecker(sim)
-        arrivals, writers_by_hour = [sim.now], []
+        arrivals, writers_by_hour, idle_states = [sim.now], [], []
+        check_invariants = sim.around_event
+
+        def record_idle_state(event: PoolEvent, handle: Callable[[], Effects]) -> Effects:
+            effects = check_invariants(event, handle)
+            (activity,) = sim.core.floors.cells.values()
+            idle_states.append(activity.idle)
+            return effects
+
+        sim.around_event = record_idle_state
 
         def request() -> None:
             arrivals.append(sim.now)
@@ -501,6 +510,7 @@ def test_day_of_varying_load_loses_no_request_and_bounds_churn(soak: bool) -> No
         assert (writers_by_hour[4], writers_by_hour[12]) == (3, 6)
         assert {session.closes[0].reason for session in sim.sessions} == {CloseReason.DONE}
         quiet_periods = sum(later - earlier >= IDLE_S for earlier, later in pairwise(arrivals))
+        assert 0 < sum(before != after for before, after in pairwise(idle_states)) <= 2 * quiet_periods + 1
         # Each generation dials up to six writers, and each return from idle dials three.
         assert sim.connects <= 6 * sim.core.generations.active + 3 * quiet_periods
         sim.assert_no_leaks()

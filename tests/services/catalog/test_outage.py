@@ -98,6 +98,15 @@ async def test_every_call_fails_with_a_retry_hint_until_etcd_returns(
     await retry_unavailable(proxied.stub.ListModels, registration_pb2.ListModelsRequest())
 
 
+async def test_rebuilding_one_model_fails_with_a_retry_hint(
+    catalog: RunningCatalog, tenant: Tenant, proxied: RunningCatalog, etcd_proxy: FaultProxy
+) -> None:
+    await catalog.checkpoint(tenant, TOKENS)  # Without objects, there would be nothing to write to etcd.
+    refuse_connections(etcd_proxy)
+    call = proxied.stub.Rebuild(maintenance_pb2.RebuildRequest(fingerprint=tenant.fingerprint), timeout=TIMEOUT_S)
+    assert (await expect_error(job_result(call), "UNAVAILABLE")).retry_after_s > 0
+
+
 async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
     catalog: RunningCatalog, proxied: RunningCatalog, etcd_proxy: FaultProxy
 ) -> None:

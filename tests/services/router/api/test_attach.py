@@ -96,6 +96,7 @@ async def test_slow_reader_loses_only_its_own_route() -> None:
         await other.completed(40)
         await harness.wait_idle()
         assert slow.tunnel.closed is None
+        assert harness.metric("routes_closed_total", peer="ingress", reason="resource_exhausted") == 1
 
 
 async def test_resubmission_continues_after_the_delivered_tokens() -> None:
