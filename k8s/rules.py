@@ -272,7 +272,7 @@ def environment(
 
 
 def settings_of(service: str) -> type[ServiceSettings]:
-    """Return the settings class that `services.<service>.settings` defines."""
+    """Return the settings class that `segue_<service>.settings` defines."""
     module = importlib.import_module(f"segue_{service}.settings")
     return next(
         value

@@ -23,11 +23,7 @@ def stored_bytes(chunk: chunks_pb2.Chunk) -> int:
 
 def ready_volumes(listed: chunks_pb2.ListedChunk) -> set[str]:
     """Return the SSD volumes that hold a readable copy of at least one of the chunk's layer groups."""
-    return {replica.volume_id for replica in listed.replicas if replica.state == chunks_pb2.REPLICA_STATE_READY}
-
-
-def state_label(replica: chunks_pb2.Replica) -> str:
-    return str(chunks_pb2.ReplicaState.Name(replica.state)).removeprefix("REPLICA_STATE_").lower()
+    return {replica.volume_id for replica in listed.replicas}
 
 
 def reason_label(item: maintenance_pb2.Collected) -> str:
@@ -97,7 +93,10 @@ def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
         "use_days": listed.use_days,
         "pin": pin_fields if listed.HasField("pin") else None,
         "objects": [fields_to_json(receipt) for receipt in chunk.receipts],
-        "replicas": [fields_to_json(replica) | {"state": state_label(replica)} for replica in listed.replicas],
+        "replicas": [
+            {"volume_id": replica.volume_id, "group": replica.group, "content_id": replica.content_id}
+            for replica in listed.replicas
+        ],
     }
 
 

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from segue_cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, state_label, stored_bytes
+from segue_cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, stored_bytes
 
 if TYPE_CHECKING:
     from segue_cli.cache.verify import Fault
@@ -92,7 +92,7 @@ def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_p
     for receipt in chunk.receipts:
         table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
     for replica in listed.replicas:
-        table.add_row("on SSD", f"{replica.volume_id} {replica.group} {state_label(replica)}")
+        table.add_row("on SSD", f"{replica.volume_id} {replica.group}")
     table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
     _print(table)
 

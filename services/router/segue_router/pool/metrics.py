@@ -39,7 +39,7 @@ def measure(status: PoolStatus) -> PoolMetrics:
     pool = status.pool
     metrics = PoolMetrics(
         degraded=sum(bool(writer.degraded) for writer in pool.writers),
-        routes={"bound": pool.bound, "held": status.held},
+        routes={"bound": status.routes, "held": status.held},
         missing_cell_families=len(pool.missing_groups),
         map_current=pool.map.hash == pool.map.committed_hash and pool.map.empty_refused_s is None,
         orphan_warm=pool.orphan_warm,
