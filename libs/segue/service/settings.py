@@ -372,7 +372,7 @@ def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str
         if not variable.startswith("SEGUE_") or _KUBERNETES_LINK.search(variable):
             continue
         if variable.startswith(settings.variable("")):
-            problems.append(f"{variable}: unknown setting; {_suggest(variable, own, cutoff=0.85)}")
+            problems.append(f"{variable}: unknown setting; {_suggest(variable, own, settings.variable(''))}")
         # Other SEGUE_ variables may belong to the CLI, so only a near miss counts as a typo.
         elif not variable.startswith(service_prefixes) and difflib.get_close_matches(variable, shared, cutoff=0.85):
             problems.append(f"{variable}: unknown setting; {_suggest(variable, shared)}")
@@ -421,9 +421,16 @@ def _read_file(settings: type[ServiceSettings], path: Path) -> dict[str, _Input]
     return inputs
 
 
-def _suggest(unknown: str, known: Iterable[str], cutoff: float = 0.6) -> str:
-    matches = difflib.get_close_matches(unknown.replace("-", "_"), list(known), n=1, cutoff=cutoff)
-    return f"did you mean {matches[0]}?" if matches else "see --help or docs/settings.md"
+def _suggest(unknown: str, known: Iterable[str], prefix: str = "") -> str:
+    """Return the remedy for an unknown name. `prefix` begins all the names, and is left out of the comparison.
+
+    Only a likely typo gets a suggestion, because a value that is moved to a merely similar setting can do harm.
+    """
+    names = [name.removeprefix(prefix) for name in known]
+    matches = difflib.get_close_matches(unknown.removeprefix(prefix).replace("-", "_"), names, n=1, cutoff=0.8)
+    if matches:
+        return f"did you mean {prefix}{matches[0]}?"
+    return "see --help or docs/settings.md, and CHANGELOG.md for removed settings"
 
 
 def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inputs: Mapping[str, _Input]) -> str:
