@@ -38,14 +38,15 @@ class WorkerCounts:
 
 
 def export_metrics(metrics: Metrics, worker: Worker) -> None:
-    """Add the worker's metrics to the service's registry."""
+    """Add the worker's metrics to the service's registry. Call this after the warm-up, whose tokens are left out."""
+    warmup_tokens = worker.engine.stats().prefilled_tokens
 
     def page_gauges() -> Iterator[tuple[Sequence[str], PageGauges]]:
         for group, pages in worker.engine.stats().pages.items():
             yield (group,), PageGauges(_pages_by_state(pages))
 
     metrics.export_each("", PageGauges, page_gauges, labels=("group",))
-    metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker))])
+    metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker, warmup_tokens))])
 
 
 def _pages_by_state(pages: Pages) -> dict[str, int]:
@@ -59,7 +60,7 @@ def _pages_by_state(pages: Pages) -> dict[str, int]:
     }
 
 
-def _read_counts(worker: Worker) -> WorkerCounts:
+def _read_counts(worker: Worker, warmup_tokens: int) -> WorkerCounts:
     load, stats = worker.observer.load(), worker.engine.stats()
     phases = [worker.machine.phase(assignment) for assignment in worker.machine.assignments()]
     return WorkerCounts(
@@ -68,7 +69,7 @@ def _read_counts(worker: Worker) -> WorkerCounts:
         num_requests_coalesced=stats.coalesced_jobs,
         queue_seconds=load.queue_ms / 1e3,
         results=worker.interpreter.results,
-        prefilled_tokens=stats.prefilled_tokens,
+        prefilled_tokens=stats.prefilled_tokens - warmup_tokens,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
         evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
         num_preemptions=stats.preemptions,

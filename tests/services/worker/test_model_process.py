@@ -70,6 +70,8 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
 
     answer, usage = await generate(first, PROMPT)
     assert (usage.cached_tokens, usage.computed_tokens) == (0, 700)
+    metrics = await asyncio.to_thread(first.http_get, "/metrics")
+    assert "segue_worker_prefilled_tokens_total 700.0" in metrics, "the warm-up does not count"
     next_turn = [*PROMPT, *answer, 9, 8, 7]
     chain = await wait_until_stored(catalog, fingerprint, next_turn[:704])
     expected, usage = await generate(first, next_turn)
@@ -102,7 +104,9 @@ async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
         assert worker.http_get("/healthz") and not worker.ready()
         await worker.until_ready()
         assert len((await generate(worker, PROMPT))[0]) == 20
-        assert "segue_worker_num_preemptions_total 0.0" in worker.http_get("/metrics")
+        metrics = worker.http_get("/metrics")
+        assert "segue_worker_num_preemptions_total 0.0" in metrics
+        assert "segue_worker_prefilled_tokens_total 700.0" in metrics, "the warm-up does not count"
 
         host = int(re.search(r"starting vLLM.* pid=(\d+)", worker.output)[1])
         os.kill(host, signal.SIGSTOP)
