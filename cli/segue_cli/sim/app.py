@@ -9,7 +9,7 @@ from segue_cli.sim import fuzz, run, trace
 app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="Simulate a cluster without a GPU: run fault scenarios, fuzz the controller or replay recorded traffic.",
+    help="Simulate a cluster without a GPU: run fault scenarios, fuzz the controller or replay traffic.",
 )
 
 app.command("run")(run.run)

@@ -26,7 +26,7 @@ def trace(
         typer.Argument(
             metavar="FILE|chat|agent",
             help="A recorded trace (JSON lines: timestamp, input_length, output_length, hash_ids), "
-            "or the shape of a trace to generate.",
+            "or the shape of a trace to generate. Write ./chat for a file of that name.",
         ),
     ],
     workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Number of simulated workers.")] = 8,

@@ -22,8 +22,8 @@ def check_hex(field: str, value: str, num_bytes: int = 32) -> None:
     """Require `value` to be `num_bytes` bytes in lowercase hex."""
     try:
         to_raw(value, field, num_bytes)
-    except IdentityError as error:
-        raise InvalidRequestError(field, value, str(error)) from None
+    except IdentityError:
+        raise InvalidRequestError(field, value, f"expected {2 * num_bytes} lowercase hex digits") from None
 
 
 def check_owner(owner: str) -> None:
