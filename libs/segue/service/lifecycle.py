@@ -35,12 +35,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, NoReturn, TypeVar
 
-import uvloop
-
 from segue.service import logs, telemetry
 from segue.service.auth.interceptor import AccessCounters
 from segue.service.auth.tls_files import TlsCounters
 from segue.service.errors import ServiceError, StartError
+from segue.service.event_loop import EventLoop, check_grpc_poller
 from segue.service.grpc_server import GrpcServer
 from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
@@ -161,6 +160,8 @@ class Service:
 
     async def _run(self, build: Callable[[Service], Awaitable[None]]) -> None:
         try:
+            if isinstance(loop := asyncio.get_running_loop(), EventLoop):  # `serve` also runs on a caller's loop.
+                await check_grpc_poller(loop)
             self._load_tls()
             await self.metrics.start(self.settings.metrics_listen)
             await self._unless_stopped(build(self))
@@ -293,7 +294,7 @@ def run(settings: S, build: Build[S]) -> int:
     """Configure logging and run a service on a new event loop. Return the exit status."""
     logs.configure(settings.service, settings.log_level, settings.log_format)
     _raise_open_file_limit()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(serve(settings, build))
 
 

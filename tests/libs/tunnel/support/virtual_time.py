@@ -31,6 +31,13 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._jumping_selector.now
 
 
+def block_loop(seconds: float) -> None:
+    """Let virtual time pass without running the event loop, as a pause or a long callback does."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, _VirtualTimeLoop)
+    loop._jumping_selector.now += seconds
+
+
 def virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Turn an async test into a synchronous one that runs in virtual time."""
 
