@@ -48,7 +48,7 @@ class Transition(Enum):
     SHUTDOWN = "shutdown"  # The pool is shutting down.
     EMPTIED = "emptied"  # Its last route ended.
     DEADLINE = "deadline"  # It reached the force-close deadline.
-    THRESHOLD = "threshold"  # Its cell has too many draining writers.
+    THRESHOLD = "threshold"  # Its endpoint has too many draining writers.
     EVICTED = "evicted"  # It is closed without waiting for its routes.
     ABANDONED = "abandoned"  # It became unnecessary before it was activated.
     LOST = "lost"  # Its tunnel ended without the pool closing it.
@@ -370,8 +370,8 @@ def fallback_can_end(
 def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: float) -> DrainSweep:
     """Select the draining writers to close or warn about. Fallbacks are exempt.
 
-    A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest in a cell that
-    exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning.
+    A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest of an endpoint
+    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning.
     """
     draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
     close: dict[WriterRecord, Transition] = {}
@@ -384,12 +384,11 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
             close[record] = Transition.DEADLINE
         elif age >= policy.drain_ttl_s and not record.warned:
             warn.append(record)
-    by_cell: dict[Cell, list[WriterRecord]] = {}
+    by_endpoint: dict[EndpointKey, list[WriterRecord]] = {}
     for record in draining:
-        for cell in record.endpoint.cells:
-            by_cell.setdefault(cell, []).append(record)
-    for _cell, members in sorted(by_cell.items()):
-        staying = [record for record in members if record not in close]
+        if record not in close:
+            by_endpoint.setdefault(record.key, []).append(record)
+    for staying in by_endpoint.values():
         excess = len(staying) - policy.drain_threshold
         for record in sorted(staying, key=lambda record: (record.since, record.writer))[: max(0, excess)]:
             close[record] = Transition.THRESHOLD

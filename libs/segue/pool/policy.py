@@ -72,7 +72,7 @@ class PoolPolicy(BaseModel):
         default=0.0, ge=0, description="Time, at least drain_ttl_s, until a draining tunnel is closed; 0 means 300"
     )
     drain_threshold: int = Field(
-        default=32, ge=0, description="Maximum draining tunnels per cell; beyond it the oldest are closed"
+        default=32, ge=0, description="Maximum draining tunnels per endpoint; beyond it the oldest are closed"
     )
 
     # Generations (generation.py)

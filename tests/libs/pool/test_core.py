@@ -162,15 +162,16 @@ def test_keeping_a_vanished_endpoint_protects_all_of_its_cells(sim: Simulation) 
 
 def test_repeated_swaps_keep_draining_writers_bounded(sim: Simulation) -> None:
     connect_workers(sim, 4)
-    sessions = [sim.bind(WorkerTarget(f"w{index % 4}")) for index in range(64)]
+    sessions = []
     max_draining = 0
     for swap in range(100):
+        sessions.append(sim.bind(WorkerTarget("w0")))
         sim.feed(SwapGeneration())
         sim.run(2)
         assert sim.core.generations.active == swap + 2
         draining = sim.contours()[Contour.DRAINING]
         max_draining = max(max_draining, draining)
-    assert max_draining <= sim.core.policy.drain_threshold
+    assert max_draining == sim.core.policy.drain_threshold
     assert len(sim.records) <= 8 + sim.core.policy.drain_threshold + 4
     assert len(sim.core.refill.dials) == 0
     for session in sessions:

@@ -83,6 +83,11 @@ def test_sweep_closes_empty_overdue_and_excess_writers() -> None:
     ] == [0, 1, 2]
 
 
+def test_a_swap_in_a_large_cell_closes_no_busy_writer() -> None:
+    draining = [record(index, endpoint(index // 2, "A"), contour=Contour.DRAINING, bound=1) for index in range(400)]
+    assert not sweep_draining(draining, POLICY, 1.0).close
+
+
 @pytest.mark.parametrize(
     ("others", "listed", "minimum", "now", "expected"),
     [
