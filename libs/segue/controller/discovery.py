@@ -8,7 +8,7 @@ process and elects one of them to carry the heartbeats. The registry applies the
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
 - Heartbeats report cached prefixes incrementally. After a sequence gap or an election, the registry requests a snapshot
   and ignores incremental changes until it arrives.
-- A process becomes unavailable when its last tunnel closes, its heartbeats time out, or a newer epoch appears.
+- A process becomes unavailable when its last tunnel closes, it falls silent, or a newer epoch appears.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Loss(Enum):
     """Why a worker process became unavailable. PROCESS and SILENCE count as crashes for its requests."""
 
     PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
-    SILENCE = "silence"  # Its heartbeats timed out.
+    SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time.
     RETIRED = "retired"  # Its last tunnel was closed gracefully, for example after a drain.
 
 
@@ -106,6 +106,7 @@ class WorkerRecord:
     elected: int | None = None  # The tunnel that carries the heartbeats.
     sequence: int = 0
     last_heartbeat_ms: float = 0.0
+    last_frame_ms: float = 0.0
     heartbeat: Heartbeat | None = None
     awaiting_snapshot: bool = True
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
@@ -114,7 +115,8 @@ class WorkerRecord:
 class WorkerRegistry:
     """Tracks the newest process of each worker. Each event method returns effects for the caller to apply.
 
-    Times are milliseconds on the caller's monotonic clock. The caller assigns tunnel ids and never reuses them.
+    Times are milliseconds of the caller's listening time (`segue.silence`). The caller assigns tunnel ids and never
+    reuses them.
     """
 
     def __init__(self, knobs: DiscoveryKnobs = DISCOVERY_KNOBS) -> None:
@@ -125,7 +127,6 @@ class WorkerRegistry:
         self._newest_epochs: dict[str, int] = {}  # Outlives a worker's record, so that old epochs stay rejected.
         self._listed: set[str] = set()
         self._last_term = 0
-        self._last_tick_ms: float | None = None
 
     # --- Queries ---
 
@@ -242,21 +243,22 @@ class WorkerRegistry:
         effects.append(HeartbeatAccepted(heartbeat, reset, not record.awaiting_snapshot))
         return effects
 
-    def tick(self, now_ms: float) -> list[DiscoveryEffect]:
-        """Expire workers whose heartbeats have timed out. Call this at least once per heartbeat interval.
+    def frame_received(self, tunnel: int, now_ms: float) -> None:
+        """Postpone the expiry of the tunnel's process, whose heartbeat may be queued behind other frames.
 
-        A longer gap between calls means that the router itself was paused and has unread heartbeats, so the excess does
-        not count towards the timeout.
+        This does not revive an expired process, because only a heartbeat makes it routable.
         """
+        record = self._workers.get(self._tunnels.get(tunnel, ("", 0))[0])
+        if record is not None and tunnel in record.tunnels:
+            record.last_frame_ms = now_ms
+
+    def tick(self, now_ms: float) -> list[DiscoveryEffect]:
+        """Expire the workers that have been silent for `expiry_ms`."""
         effects: list[DiscoveryEffect] = []
-        paused_ms = 0.0 if self._last_tick_ms is None else now_ms - self._last_tick_ms - self.knobs.heartbeat_ms
-        self._last_tick_ms = now_ms
-        if paused_ms > 0:
-            for record in self._workers.values():
-                record.last_heartbeat_ms = min(now_ms, record.last_heartbeat_ms + paused_ms)
         for name in sorted(self._workers):
             record = self._workers[name]
-            if not record.silent and now_ms - record.last_heartbeat_ms >= self.knobs.expiry_ms:
+            silence_ms = now_ms - max(record.last_heartbeat_ms, record.last_frame_ms)
+            if not record.silent and silence_ms >= self.knobs.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
                 record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
                 effects += [WorkerRemoved(name, record.epoch), WorkerUnavailable(name, record.epoch, Loss.SILENCE)]

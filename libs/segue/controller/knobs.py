@@ -71,12 +71,10 @@ class DiscoveryKnobs:
     """Parameters of the router's registry of live workers.
 
     Attributes:
-        heartbeat_ms: Expected interval between a worker's heartbeats.
-        expiry_ms: Time without a heartbeat after which a worker is unavailable.
+        expiry_ms: Time without a heartbeat or any other frame after which a worker is unavailable.
         workers_remembered: Departed workers whose last epoch is kept to reject delayed heartbeats.
     """
 
-    heartbeat_ms: float = 1_000.0
     expiry_ms: float = 5_000.0
     workers_remembered: int = 65_536
 

@@ -22,6 +22,7 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from segue.silence import silence_timeout
 from segue.supervision import spawn
 from segue.tunnel import (
     EXPECTED_ENDS,
@@ -394,12 +395,12 @@ class TunnelPool:
     @asynccontextmanager
     async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
         """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
-        async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline, self._connect(endpoint) as carrier:
+        async with silence_timeout(CONNECT_TIMEOUT_S) as timer, self._connect(endpoint) as carrier:
             tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
             running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
             try:
                 await tunnel.ready(CONNECT_TIMEOUT_S)
-                deadline.reschedule(None)
+                timer.cancel()
                 yield tunnel
                 await running
             finally:

@@ -25,6 +25,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from segue.service.errors import StartError
+from segue.silence import silence_timeout
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -135,7 +136,7 @@ class Metrics:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+            async with silence_timeout(_REQUEST_TIMEOUT_S):
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
                 status, content_type, body = self._respond(head[0], _parse_headers(head[1:]))
                 reply = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n"

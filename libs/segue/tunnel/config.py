@@ -36,7 +36,7 @@ class HealthLimits:
         min_samples: Pings required before the median is used.
         good_to_clear: Consecutive good pings that make a degraded tunnel healthy again.
         stall_s: A write that blocks for longer than this degrades the tunnel.
-        pong_timeout_s: A ping that is unanswered for longer than this closes the tunnel.
+        pong_timeout_s: The tunnel is closed if no frame at all arrives for this long while a ping is unanswered.
     """
 
     ping_multiple: float = 4.0
@@ -56,7 +56,8 @@ class TunnelConfig:
         max_items: Maximum payloads per frame.
         command_items: Maximum payloads in the command channel, the send queue that all routes share.
         command_bytes: Maximum bytes in the command channel.
-        window_frames: Maximum unacknowledged frames. Should cover one round trip plus `ack_delay_s`.
+        window_frames: Maximum unacknowledged frames. A receiver reads at most one frame per turn of its event loop,
+            so this bounds the delay at a busy one. A full window makes frames larger and costs no throughput.
         window_bytes: Maximum unacknowledged bytes.
         ack_every: Received frames after which an acknowledgement is sent immediately.
         ack_delay_s: Maximum delay of an acknowledgement.
@@ -72,9 +73,9 @@ class TunnelConfig:
     max_items: int = 4096
     command_items: int = 4096
     command_bytes: int = 16 * _MIB
-    window_frames: int = 1024
+    window_frames: int = 16
     window_bytes: int = 32 * _MIB
-    ack_every: int = 64
+    ack_every: int = 8
     ack_delay_s: float = 0.05
     ping_interval_s: float = 8.0
     ping_jitter_s: float = 2.0

@@ -1,8 +1,8 @@
-"""Track whether a tunnel is healthy, degraded or lost. Times are the caller's monotonic seconds.
+"""Track whether a tunnel is healthy, degraded or lost. Times are the caller's listening time (`segue.silence`).
 
 A slow ping, a blocked write or a full send queue marks the tunnel as degraded, and the pool then prefers other tunnels.
-Several consecutive good pings clear the mark. An unanswered ping means that the peer is lost, which detects a network
-that drops packets without resetting the connection.
+Several consecutive good pings clear the mark. The peer is lost if neither the pong nor any other frame follows a ping,
+which detects a network that drops packets without resetting the connection.
 """
 
 import enum
@@ -23,7 +23,7 @@ class Degraded(enum.StrEnum):
 class Health:
     """The health of one tunnel, updated by the tunnel's tasks."""
 
-    __slots__ = ("_good_pings", "_limits", "_nonce", "_samples", "_sent_at", "reasons")
+    __slots__ = ("_good_pings", "_limits", "_nonce", "_samples", "_sent_at", "last_frame_at", "reasons")
 
     def __init__(self, limits: HealthLimits) -> None:
         self._limits = limits
@@ -31,6 +31,7 @@ class Health:
         self._nonce: bytes | None = None
         self._sent_at = 0.0
         self._good_pings = 0
+        self.last_frame_at = 0.0
         self.reasons: set[Degraded] = set()
 
     @property
@@ -65,7 +66,7 @@ class Health:
         self.reasons.add(reason)
 
     def check(self, now: float, write_started: float | None) -> bool:
-        """Check for a blocked write and an overdue pong. Return False if the peer is lost.
+        """Check for a blocked write and a silent peer. Return False if the peer is lost.
 
         `write_started` is the start time of the write in progress, or None.
         """
@@ -73,14 +74,10 @@ class Health:
             self.mark(Degraded.SEND_STALLED)
         if self._nonce is None:
             return True
-        waited = now - self._sent_at
-        if self._is_slow(waited):
+        if self._is_slow(now - self._sent_at):
             self.mark(Degraded.PING_SLOW)
-        return waited <= self._limits.pong_timeout_s
-
-    def discount_pause(self, paused_s: float) -> None:
-        """Exclude time in which this process did not run, so that a local pause is not blamed on the peer."""
-        self._sent_at += paused_s
+        # The pong may be queued behind other frames, which prove just as well that the peer is alive.
+        return now - max(self._sent_at, self.last_frame_at) <= self._limits.pong_timeout_s
 
     def _is_slow(self, rtt: float) -> bool:
         if len(self._samples) < self._limits.min_samples:

@@ -100,8 +100,7 @@ class Reader:
                 return Closed(CloseReason.PEER_LOST, "the stream ended without a close")
             frame = decode(data, config.max_frame_bytes, config.max_items)
             self.sequence.accept(frame.seq)
-            now = self._tunnel.now()
-            self._entry.last_activity = now
+            now = self._health.last_frame_at = self._tunnel.now()
             if self.on_first_frame is not None:
                 self.on_first_frame()
                 self.on_first_frame = None

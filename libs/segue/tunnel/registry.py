@@ -31,13 +31,12 @@ _CLEANUP_BATCH = 256
 class TunnelEntry:
     """The open routes of one tunnel by conn_id. Ids are unique per dialing process, so two tunnels may share one."""
 
-    __slots__ = ("idle_since", "last_activity", "routes", "tunnel_id")
+    __slots__ = ("idle_since", "routes", "tunnel_id")
 
     def __init__(self, tunnel_id: int, now: float) -> None:
         self.tunnel_id = tunnel_id
         self.routes: dict[int, Route] = {}
-        # In monotonic seconds: the last received frame, and the end of the last route (None while one is open).
-        self.last_activity = now
+        # When the last route ended, on the tunnel's clock. None while one is open.
         self.idle_since: float | None = now
 
 

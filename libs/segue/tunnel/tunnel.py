@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from segue.silence import ListeningClock, silence_timeout
+
 from .carrier import Carrier
 from .channel import Merge, never_merge
 from .config import TunnelConfig
@@ -48,6 +50,14 @@ def _ignore_control(_tunnel: "Tunnel", _payload: bytes) -> None:
     """Discard a control message."""
 
 
+def _check_interval_s(config: TunnelConfig) -> float:
+    limits = config.health
+    return max(
+        0.01,
+        min(limits.stall_s / 2, limits.pong_timeout_s / 4, config.route.congested_s / 2, config.ping_interval_s / 4),
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Handlers:
     """The application's callbacks. They run on the event loop and must not block.
@@ -66,7 +76,11 @@ class Handlers:
 
 
 class Tunnel:
-    """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds."""
+    """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds.
+
+    Attributes:
+        now: Returns the listening time (`segue.silence`), by which the peer and congested routes are judged.
+    """
 
     def __init__(
         self,
@@ -81,14 +95,15 @@ class Tunnel:
         self.config = config if config is not None else TunnelConfig()
         self.side = side
         self.health = Health(self.config.health)
-        self.now = clock
+        self._clock = ListeningClock(_check_interval_s(self.config), clock)
+        self.now = self._clock.now
         self._carrier = carrier
         self._registry = registry
         self._handlers = handlers
         self._counters = registry.counters
         self._random = random.Random()  # noqa: S311 - jitter and nonces, not secrets
-        self.entry: TunnelEntry = registry.new_entry(clock())
-        self.writer = WriterTask(carrier, self.config, self._counters, self.health, clock)
+        self.entry: TunnelEntry = registry.new_entry(self.now())
+        self.writer = WriterTask(carrier, self.config, self._counters, self.health, self.now)
         self._reader = Reader(carrier, self.config, self._counters, self.health, self.entry, self.writer, self)
         self._highest_conn_id = 0
         self._closed: Closed | None = None
@@ -118,6 +133,11 @@ class Tunnel:
         """The number of open routes."""
         return len(self.entry.routes)
 
+    @property
+    def frames_received(self) -> int:
+        """The number of frames of any kind that have arrived."""
+        return self._reader.sequence.last
+
     async def ready(self, timeout_s: float) -> None:
         """Wait for the peer's first frame, while `run` executes in another task.
 
@@ -125,7 +145,7 @@ class Tunnel:
             TimeoutError: If no frame arrives in time.
             TunnelClosedError: If the tunnel has ended.
         """
-        async with asyncio.timeout(timeout_s):
+        async with silence_timeout(timeout_s):
             await self._connected.wait()
         if self._closed is not None:
             raise TunnelClosedError(self._closed)
@@ -283,23 +303,17 @@ class Tunnel:
         except CarrierLostError as error:
             # Writes also fail after the peer closed gracefully. Give the reader time to receive its reason.
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.config.close_timeout_s):
+                async with silence_timeout(self.config.close_timeout_s):
                     await self._stop.wait()
             self._end(Closed(CloseReason.PEER_LOST, str(error)))
 
     async def _monitor(self) -> None:
         """Periodically check the tunnel's health, drop congested routes and send pings."""
         config, limits = self.config, self.config.health
-        tick = max(
-            0.01,
-            min(
-                limits.stall_s / 2, limits.pong_timeout_s / 4, config.route.congested_s / 2, config.ping_interval_s / 4
-            ),
-        )
         now = next_ping = self.now()
         while True:
             if not self.health.check(now, self.writer.write_started):
-                self._end(Closed(CloseReason.PEER_LOST, f"no pong within {limits.pong_timeout_s} s"))
+                self._end(Closed(CloseReason.PEER_LOST, f"no pong or other frame for {limits.pong_timeout_s} s"))
                 return
             self._drop_congested_routes(now)
             if now >= next_ping and not self.health.awaiting_pong:
@@ -308,11 +322,8 @@ class Tunnel:
                 self.writer.ping(nonce)
                 jitter = self._random.uniform(-config.ping_jitter_s, config.ping_jitter_s)
                 next_ping = now + config.ping_interval_s + jitter
-            await asyncio.sleep(tick)
-            woke = self.now()
-            if woke - now > 2 * tick:
-                self.health.discount_pause(woke - now - tick)
-            now = woke
+            await self._clock.step()
+            now = self.now()
 
     def _drop_congested_routes(self, now: float) -> None:
         """Drop routes that have been congested for too long, even if no further payload arrives for them."""
@@ -330,7 +341,7 @@ class Tunnel:
         if closed.reason is CloseReason.PEER_LOST and not closed.by_peer:
             return
         try:
-            async with asyncio.timeout(self.config.close_timeout_s):
+            async with silence_timeout(self.config.close_timeout_s):
                 await asyncio.wait({writer})
                 if not self._carrier.cancel_discards_writes:
                     return

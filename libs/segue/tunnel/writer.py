@@ -148,7 +148,7 @@ class WriterTask:
             batch = self._next_frame()
             if batch is not None:
                 await self._write(*batch)
-            elif self._ending is not None and not (self._flush and (self._data or self._closes or self._backlog)):
+            elif self._ending is not None:
                 if self._notify_peer:
                     payload = encode_close(self._ending.reason, self._ending.detail)
                     await self._write(_CLOSE, [(CONTROL, payload)])
@@ -182,7 +182,8 @@ class WriterTask:
         if self._ack is not None:
             take, self._ack = self._ack, None
             return FrameKind.ACK, [(CONTROL, encode_u64(take()))]
-        if (self._ending is not None and not self._flush) or not self.window.has_room():
+        # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
+        if not (self.window.has_room() if self._ending is None else self._flush):
             return None
         if self._closes and self._closes[0][0] <= self._dequeued:
             return _CLOSE, self._take_closes()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
@@ -29,14 +30,13 @@ from segue.controller.router.effects import (
 from segue.controller.router.events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.fleet import Fleet
+from segue.silence import SilenceTimer
 from segue_router.api.requests import ActiveRequests
 from segue_router.clock import now_ms
 from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.metrics import RouterMetrics
 from segue_router.planner import Planner
 from segue_router.workers.assignments import Assignments
-
-_NORMAL_TIMER_LAG_S = 0.02
 
 
 class Interpreter:
@@ -68,7 +68,7 @@ class Interpreter:
         self._metrics = metrics
         self._on_crash = on_crash
         self._inbox = Inbox(self._handle)
-        self._timers: dict[TimerId, asyncio.TimerHandle] = {}
+        self._timers: dict[TimerId, asyncio.TimerHandle | SilenceTimer] = {}
 
     def feed(self, event: RouterEvent) -> None:
         """Handle `event` now or, if called while effects are being applied, right after those effects."""
@@ -109,33 +109,26 @@ class Interpreter:
             case RecordDecision():
                 self._decisions.record(effect)
             case SetTimer():
-                delay_s = effect.after_ms / 1_000
-                self._cancel_timer(effect.timer)
-                self._start_timer(effect.timer, delay_s, max_extension_s=delay_s)
+                self._set_timer(effect.timer, effect.after_ms / 1_000)
             case CancelTimer():
                 self._cancel_timer(effect.timer)
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
                 self._fleet.account(effect, now_ms())
 
-    def _start_timer(self, timer: TimerId, delay_s: float, max_extension_s: float) -> None:
-        loop = asyncio.get_running_loop()
-        due = loop.time() + delay_s
-        self._timers[timer] = loop.call_at(due, self._on_timer, timer, due, max_extension_s)
+    def _set_timer(self, timer: TimerId, delay_s: float) -> None:
+        self._cancel_timer(timer)
+        # An offer's timeout judges the worker, so this router's own delays must not count.
+        start = SilenceTimer if timer.kind is TimerKind.OFFER else asyncio.get_running_loop().call_later
+        self._timers[timer] = start(delay_s, partial(self._on_timer, timer))
 
     def _cancel_timer(self, timer: TimerId) -> None:
         handle = self._timers.pop(timer, None)
         if handle is not None:
             handle.cancel()
 
-    def _on_timer(self, timer: TimerId, due: float, max_extension_s: float) -> None:
+    def _on_timer(self, timer: TimerId) -> None:
         del self._timers[timer]
         if timer.kind is TimerKind.OFFER:
-            # A late timer means that this event loop was blocked, so the worker's reply may be waiting unread.
-            # Extend the timeout by the lag instead of blaming the worker.
-            extension_s = min(max_extension_s, asyncio.get_running_loop().time() - due)
-            if extension_s > _NORMAL_TIMER_LAG_S:
-                self._start_timer(timer, extension_s, max_extension_s - extension_s)
-                return
             self.feed(OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
         elif timer.kind is TimerKind.HOLD:
             self.feed(HoldExpired(timer.request_id, timer.number))

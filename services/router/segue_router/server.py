@@ -126,7 +126,7 @@ class Router:
             feed,
             self.requests,
             planner,
-            partial(views.list_workers_response, self.monitor.registry, fleet, self.endpoints),
+            partial(views.list_workers_response, self.monitor, self.endpoints),
             PoolAdmin(self.workers, self.monitor, self.uncovered),
         )
 

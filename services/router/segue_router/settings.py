@@ -69,7 +69,10 @@ class RouterSettings(ServiceSettings):
         500.0, ge=1, le=60_000, description="Maximum wait for a worker's reply before trying the next candidate, in ms"
     )
     heartbeat_expiry_s: Annotated[float, FAILURES] = Field(
-        5.0, ge=0.1, le=600, description="Seconds without a heartbeat after which a worker is unavailable"
+        5.0,
+        ge=0.1,
+        le=600,
+        description="Seconds without a heartbeat or other message after which a worker is unavailable",
     )
     max_worker_losses: Annotated[int, FAILURES] = Field(
         2, ge=1, le=100, description="Worker crashes after which a request fails and its prompt is quarantined"

@@ -208,18 +208,13 @@ TestRegistryMachine = RegistryMachine.TestCase
 TestRegistryMachine.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
 
 
-def test_router_pause_does_not_expire_workers() -> None:
+def test_any_frame_from_the_current_process_postpones_its_expiry() -> None:
     registry = WorkerRegistry()
-    registry.tunnel_opened(1, "w", 0)
-    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1_000)
-    for now in (1_500, 2_000, 2_500):
-        assert registry.tick(now) == []
-    # The router is paused for a minute, and its timer fires before it reads the queued heartbeats.
-    assert registry.tick(62_500) == []
-    assert type_names(registry.heartbeat_received(1, heartbeat(2), 62_501)) == ["HeartbeatAccepted"]
-    # A worker that then stops sending heartbeats still expires on time.
-    last = 62_500
-    while not (effects := registry.tick(last)):
-        last += 500
-        assert last < 70_000
-    assert effects == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.SILENCE)] and last - 62_501 < 5_500
+    registry.tunnel_opened(1, "w", 0, epoch=2)
+    registry.tunnel_opened(2, "w", 0, epoch=2)
+    registry.tunnel_opened(3, "w", 0, epoch=1)
+    registry.frame_received(2, 4_000)
+    for old_or_unknown_tunnel in (3, 4):
+        registry.frame_received(old_or_unknown_tunnel, 8_000)
+    assert registry.tick(8_999) == []
+    assert registry.tick(9_000) == [WorkerRemoved("w", 2), WorkerUnavailable("w", 2, Loss.SILENCE)]

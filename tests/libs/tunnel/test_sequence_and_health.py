@@ -104,11 +104,12 @@ def test_missing_pong_degrades_and_then_times_out() -> None:
     assert not health.check(now + 10.1, None)
 
 
-def test_local_pause_does_not_count_against_the_peer() -> None:
+def test_any_frame_postpones_the_pong_timeout() -> None:
     health = Health(LIMITS)
     health.ping_sent(b"nonce", 0.0)
-    health.discount_pause(60.0)
-    assert health.check(61.0, None)
+    health.last_frame_at = 60.0
+    assert health.check(70.0, None)
+    assert not health.check(70.1, None)
 
 
 def test_stall_and_full_channel_reset_the_count_of_good_pings() -> None:

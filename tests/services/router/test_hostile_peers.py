@@ -160,7 +160,9 @@ def state(router: Router) -> dict[str, object]:
         "timers": len(router.interpreter._timers),
         "requesters": len(router.requests),
         "assignments": len(router.assignments._active),
-        "workers": [repr(replace(record, last_heartbeat_ms=0)) for record in monitor.registry.records()],
+        "workers": [
+            repr(replace(record, last_heartbeat_ms=0, last_frame_ms=0)) for record in monitor.registry.records()
+        ],
         "losses": dict(monitor.losses),
         "fleet": [(view.heartbeat, view.load, repr(view.assumed_loads)) for view in monitor.fleet.views().values()],
         "cached prefixes": repr(monitor.fleet.index._lengths),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
@@ -45,15 +46,17 @@ async def test_accepting_an_offer_cancels_its_timer() -> None:
         assert harness.metric("attempts_total", outcome="timed-out") == 1
 
 
-async def test_event_loop_lag_extends_the_offer_timeout() -> None:
+async def test_a_busy_router_reads_the_reply_before_the_offer_times_out() -> None:
     async with running(None) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         interpreter = harness.router.interpreter
         (timer,) = (timer for timer in interpreter._timers if timer.kind is TimerKind.OFFER)
-        interpreter._timers[timer].cancel()
-        interpreter._on_timer(timer, due=asyncio.get_running_loop().time() - 60, max_extension_s=60)
+        interpreter._set_timer(timer, 0.1)
         job.run()
+        while timer in interpreter._timers:  # The worker shares this loop, so it is never slower than the router.
+            time.sleep(0.05)  # noqa: ASYNC251
+            await asyncio.sleep(0)
         assert (await stream.completed(4)).served.attempts == 1
         assert harness.metric("attempts_total", outcome="timed-out") == 0
 

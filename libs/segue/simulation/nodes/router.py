@@ -66,7 +66,7 @@ class RouterNode(SimulatedProcess):
         )
         self.machine = RouterMachine(knobs, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions
-        self.registry = discovery.WorkerRegistry(DiscoveryKnobs(settings.heartbeat_ms, settings.expiry_ms))
+        self.registry = discovery.WorkerRegistry(DiscoveryKnobs(settings.expiry_ms))
         self.registry.rejected = coverage.rejections
         self.fleet = Fleet(
             RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)

@@ -20,6 +20,7 @@ import grpc
 from aetcd import rpc
 
 from segue.backoff import Backoff
+from segue.silence import silence_timeout
 from segue_catalog.etcd.client import END_OF_STREAM, EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError, from_rpc_error, token_is_stale
 from segue_catalog.etcd.transaction import GetPrefix, KeyValue, parse_key_value, prefix_end
@@ -109,7 +110,7 @@ async def _create_watch(client: EtcdClient, call: Any, prefix: bytes, start_revi
     """Start the watch on `call` and return etcd's revision, or `None` if `start_revision` has been compacted."""
     create = rpc.WatchCreateRequest(key=prefix, range_end=prefix_end(prefix), start_revision=start_revision)
     try:
-        async with asyncio.timeout(client.timeout_s):
+        async with silence_timeout(client.timeout_s):
             # Passing a request iterator instead of calling write() would leak gRPC's task for it on every disconnect.
             await call.write(rpc.WatchRequest(create_request=create))
             response = await call.read()

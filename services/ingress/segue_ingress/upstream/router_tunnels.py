@@ -21,6 +21,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
+from segue.silence import silence_timeout
 from segue.tunnel import Handlers, Registry, Side, Tunnel, TunnelClosedError
 from segue.tunnel.grpc_carrier import dial
 
@@ -89,7 +90,7 @@ class RouterTunnels:
             NoRouterError: If no router is connected within `timeout_s`.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with silence_timeout(timeout_s):
                 while not any(tunnel.closed is None for tunnel in self._up):
                     await self._changed.wait()
         live = [tunnel for tunnel in self._up if tunnel.closed is None]

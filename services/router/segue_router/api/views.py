@@ -8,13 +8,12 @@ from dataclasses import replace
 from segue.continuation.chain import Node as ChainLink
 from segue.contracts.v1 import common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.discovery import WorkerRecord, WorkerRegistry
-from segue.controller.routing.fleet import Fleet
+from segue.controller.discovery import WorkerRecord
 from segue.controller.routing.match import Variant
 from segue.controller.wire.convert import to_proto
 from segue_router.catalog.endpoint_map import EndpointMap
-from segue_router.clock import now_ms
 from segue_router.planner import Explanation
+from segue_router.workers.monitor import WorkerMonitor
 
 
 def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
@@ -54,20 +53,18 @@ def _chain_node(node: ChainLink, durable: bool) -> router_pb2.ChainNode:
     return router_pb2.ChainNode(hash=node.hash, start=node.start, end=node.end, durable=durable, tail=node.is_tail)
 
 
-def list_workers_response(
-    registry: WorkerRegistry, fleet: Fleet, endpoint_map: EndpointMap
-) -> router_pb2.ListWorkersResponse:
+def list_workers_response(monitor: WorkerMonitor, endpoint_map: EndpointMap) -> router_pb2.ListWorkersResponse:
     """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
     listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}
-    records = {record.worker: record for record in registry.records()}
+    records = {record.worker: record for record in monitor.registry.records()}
     response = router_pb2.ListWorkersResponse(revision=endpoint_map.revision)
     for name in sorted(listed.keys() | records.keys()):
-        response.workers.append(_worker_status(name, listed.get(name), records.get(name), fleet))
+        response.workers.append(_worker_status(name, listed.get(name), records.get(name), monitor))
     return response
 
 
 def _worker_status(
-    name: str, endpoint: Endpoint | None, record: WorkerRecord | None, fleet: Fleet
+    name: str, endpoint: Endpoint | None, record: WorkerRecord | None, monitor: WorkerMonitor
 ) -> router_pb2.WorkerStatus:
     status = router_pb2.WorkerStatus(listed=endpoint is not None)
     if endpoint is not None:
@@ -76,8 +73,8 @@ def _worker_status(
         status.endpoint.CopyFrom(message)
     if record is not None:
         status.tunnels = len(record.tunnels)
-        status.resident = fleet.index.count(name)
-        status.heartbeat_age_ms = max(0, round(now_ms() - record.last_heartbeat_ms))
+        status.resident = monitor.fleet.index.count(name)
+        status.heartbeat_age_ms = max(0, round(monitor.listening_ms() - record.last_heartbeat_ms))
         if record.heartbeat is not None:
             heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=()))
             assert isinstance(heartbeat, worker_pb2.Heartbeat)

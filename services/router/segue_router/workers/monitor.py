@@ -37,12 +37,12 @@ from segue.controller.wire.codec import TunnelCodec
 from segue.pool.model import WorkerTarget
 from segue.pool.pool import TunnelPool
 from segue.service.logs import get_logger
+from segue.silence import STEPS, ListeningClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
 from segue_router.clock import now_ms
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
 _CONTROL_RETRY_S = 0.1
-_CHECKS_PER_EXPIRY = 10
 
 log = get_logger(__name__)
 
@@ -53,6 +53,7 @@ class _OpenTunnel:
     worker: str
     address: str
     epoch: int = 0  # The epoch reported to the pool, or 0 until a heartbeat has confirmed one.
+    frames: int = 0  # The number of received frames at the last check.
 
 
 class WorkerMonitor:
@@ -82,8 +83,13 @@ class WorkerMonitor:
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
+        self._clock = ListeningClock(knobs.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
+
+    def listening_ms(self) -> float:
+        """Return the time on the registry's clock, which leaves out this router's own delays."""
+        return self._clock.now() * 1_000
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Record which workers are registered in the catalog."""
@@ -95,13 +101,13 @@ class WorkerMonitor:
         if record is not None and record.epoch > epoch and address in self._addresses(record):
             epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
         self._tunnels[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
-        self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, now_ms(), epoch))
+        self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, self.listening_ms(), epoch))
         self._identify_tunnels(pool, worker)
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool) -> None:
         """Remove a tunnel. Its worker becomes unavailable immediately if this was the last one."""
         self._tunnels.pop(tunnel.tunnel_id, None)
-        self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, now_ms(), orderly))
+        self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, self.listening_ms(), orderly))
 
     def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
         """Handle a tunnel's control message, which should be a heartbeat."""
@@ -113,7 +119,7 @@ class WorkerMonitor:
         if not isinstance(message, Heartbeat):
             self.codec.counts["out-of-place"] += 1
             return
-        for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, now_ms()):
+        for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, self.listening_ms()):
             if isinstance(effect, HeartbeatAccepted):
                 self._on_heartbeat(pool, effect)
             else:
@@ -127,11 +133,15 @@ class WorkerMonitor:
             self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
 
     async def run(self) -> None:
-        """Check for heartbeat timeouts until cancelled."""
-        interval_s = self.registry.knobs.expiry_ms / 1_000 / _CHECKS_PER_EXPIRY
+        """Check for silent workers until cancelled."""
         while True:
-            await asyncio.sleep(interval_s)
-            self._apply(self.registry.tick(now_ms()))
+            await self._clock.step()
+            now = self.listening_ms()
+            for tunnel_id, entry in self._tunnels.items():
+                if entry.frames != entry.tunnel.frames_received:
+                    entry.frames = entry.tunnel.frames_received
+                    self.registry.frame_received(tunnel_id, now)
+            self._apply(self.registry.tick(now))
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
         for effect in effects:

@@ -137,13 +137,14 @@ class Registration:
         while not self._deregistered:
             lease = self._lease
             assert lease is not None, "call register() first"
+            started = time.monotonic()
             try:
                 if lease.expired:
                     await self._reregister(lease.epoch)
                 else:
                     await self._renew(lease)
                 failures = 0
-                delay_s = lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - jitter
+                delay_s = started + lease.ttl_s / 3 * random.uniform(0.8, 1.0) - time.monotonic()  # noqa: S311 - jitter
             except grpc.aio.AioRpcError as error:
                 log.warning(
                     "catalog unavailable; retrying",
@@ -170,7 +171,7 @@ class Registration:
         request = registration_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
         requested_at = time.monotonic()
         try:
-            response = await self._stub.KeepAlive(request, timeout=_CALL_TIMEOUT_S)
+            response = await self._stub.KeepAlive(request, timeout=self._lease_call_timeout_s())
         except grpc.aio.AioRpcError as error:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
@@ -179,6 +180,10 @@ class Registration:
         if response.latest_epoch > lease.epoch:
             raise DuplicateWorkerError(self.worker_id, lease.epoch, response.latest_epoch)
         self._lease = _Lease(lease.epoch, lease.lease_id, response.ttl_ms / 1e3, requested_at)
+
+    def _lease_call_timeout_s(self) -> float:
+        """A busy catalog serves calls in order of arrival. A retry would only lose its place behind other calls."""
+        return _CALL_TIMEOUT_S if self._lease is None else max(_CALL_TIMEOUT_S, self._lease.ttl_s)
 
     async def _reregister(self, epoch: int) -> None:
         if self._deregistered:  # A drain removed the lease while a renewal was in flight.
@@ -196,7 +201,7 @@ class Registration:
         """Call Register. Epoch 0 asks the catalog for a new epoch."""
         self._request.epoch = epoch
         requested_at = time.monotonic()
-        response = await self._stub.Register(self._request, timeout=_CALL_TIMEOUT_S)
+        response = await self._stub.Register(self._request, timeout=self._lease_call_timeout_s())
         return _Lease(response.epoch, response.lease_id, response.ttl_ms / 1e3, requested_at)
 
 

@@ -32,7 +32,6 @@ from segue.service.transport import Transport
 from segue.tunnel import ChannelLimits, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
 from segue.tunnel.grpc_carrier import dial
 from segue_router.catalog import model_resolver
-from segue_router.clock import now_ms
 from segue_router.server import Router
 from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import FINGERPRINT, FakeCatalog, fake_catalog
@@ -202,16 +201,15 @@ class Harness:
         """Fire the timer of the only unanswered offer."""
         interpreter = self.router.interpreter
         (timer,) = (timer for timer in interpreter._timers if timer.kind is TimerKind.OFFER)
-        interpreter._cancel_timer(timer)
-        interpreter._start_timer(timer, 0.0, max_extension_s=0.0)
+        interpreter._set_timer(timer, 0.0)
 
     def expire_heartbeat(self, worker: ScriptedWorker) -> None:
         """Make a connected worker's heartbeats time out now."""
         monitor = self.router.monitor
         record = monitor.registry.record(worker.name)
         assert record is not None
-        record.last_heartbeat_ms -= 2 * monitor.registry.knobs.expiry_ms
-        monitor._apply(monitor.registry.tick(now_ms()))
+        record.last_heartbeat_ms = record.last_frame_ms = monitor.listening_ms() - 2 * monitor.registry.knobs.expiry_ms
+        monitor._apply(monitor.registry.tick(monitor.listening_ms()))
 
     async def pool(self) -> pool_pb2.PoolStatus:
         """Return the result of `GetPool`."""

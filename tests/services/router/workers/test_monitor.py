@@ -29,6 +29,24 @@ async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> 
         assert end.served.attempts == 2
 
 
+async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
+    async with running(None, heartbeat_expiry_s=30) as harness:
+        stream = await harness.ingress.submit(request(8, 2))
+        job = await harness.worker.next()
+        job.accept()
+        monitor = harness.router.monitor
+        record = monitor.registry.record(harness.worker.name)
+        assert record is not None
+        harness.worker.mute = True
+        sent_ms = monitor.listening_ms()
+        job.delta()
+        await eventually(lambda: record.last_frame_ms > sent_ms, "the frame is noticed")
+        record.last_heartbeat_ms -= 2 * monitor.registry.knobs.expiry_ms
+        assert monitor.registry.tick(monitor.listening_ms()) == []
+        job.finish()
+        assert (await stream.completed(2)).served.attempts == 1
+
+
 async def test_crash_and_slow_restart_is_reported_once() -> None:
     async with running(None) as harness:
         worker, monitor = harness.worker, harness.router.monitor

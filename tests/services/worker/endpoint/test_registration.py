@@ -49,6 +49,19 @@ async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_settings: dic
         assert not registration.registered
 
 
+async def test_a_renewal_keeps_its_place_at_a_slow_catalog(catalog: Process, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
+        registration = Registration(channel, catalog.target, "patient")
+        await register(registration)
+        first = registration._lease
+        # Any real catalog is slower than this.
+        monkeypatch.setattr("segue_worker.endpoint.registration._CALL_TIMEOUT_S", 1e-6)
+        renewing = tasks.create_task(registration.run())
+        await until(lambda: registration._lease is not first)
+        renewing.cancel()
+        assert registration.registered
+
+
 async def test_a_newer_epoch_ends_lease_renewal(catalog: Process) -> None:
     async with open_channel(catalog.target, Transport()) as channel:
         older, newer = (Registration(channel, catalog.target, "twin") for _ in range(2))
