@@ -19,6 +19,7 @@ from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.chaos.disks import Disk, mounted_disk
+from tests.support.busy import with_busy_switch
 from tests.support.fault_proxy import FaultProxy
 from tests.support.paths import REPO_ROOT
 
@@ -174,7 +175,7 @@ class ChaosCluster(Cluster):
             ready_timeout_s=_RECOVERY_TIMEOUT_S,
             probe_interval_s=_PROBE_INTERVAL_S,
         )
-        self.replicas[spec.name] = Replica(service, self._supervisor.spawn(spec), address)
+        self.replicas[spec.name] = Replica(service, self._supervisor.spawn(with_busy_switch(spec)), address)
 
 
 @asynccontextmanager

@@ -18,6 +18,7 @@ from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
 from tests.chaos.schedule import Fault
+from tests.support import busy
 
 _AIM_TIMEOUT_S = 8.0
 _BUSY_GAUGES = {"router": "pool_routes"}
@@ -132,6 +133,11 @@ class Injector:
     async def _break_replica(self, replica: Replica, fault: Fault) -> float:
         """Inject and heal a fault, and return the recovery time in seconds."""
         action, process = fault.kind.action, replica.child
+        if action == "busy":  # The replica stays in service, so it keeps getting new connections.
+            process.kill(busy.START)
+            await asyncio.sleep(fault.duration_s)
+            process.kill(busy.STOP)
+            return 0.0
         self._cluster.set_healthy(replica, False)
         if action == "reset":
             self._cluster.proxies[fault.target].reset()

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 STORES = ("etcd", "minio")
 _ACTIONS = {
-    "worker": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset"),
-    "router": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset"),
-    "ingress": ("SIGKILL", "SIGSTOP", "SIGTERM"),
-    "catalog": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset"),
+    "worker": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),
+    "router": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),
+    "ingress": ("SIGKILL", "SIGSTOP", "SIGTERM", "busy"),
+    "catalog": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),
     "etcd": ("SIGKILL", "SIGSTOP", "reset"),
     "minio": ("SIGKILL", "SIGSTOP", "reset"),
     "disk": ("full", "vanished"),
@@ -59,7 +59,7 @@ def make_schedule(
     faults = []
     for slot, kind in enumerate(order):
         is_store = kind.component in STORES
-        lasts = kind.action in ("SIGSTOP", "full", "vanished") or (is_store and kind.action == "SIGKILL")
+        lasts = kind.action in ("SIGSTOP", "busy", "full", "vanished") or (is_store and kind.action == "SIGKILL")
         target = kind.component if is_store else f"{kind.component}-{rng.randrange(2)}"
         at_s = (slot + rng.random()) * round_s / len(kinds)
         faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if lasts else 0.0))
