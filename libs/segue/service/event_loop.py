@@ -60,7 +60,7 @@ async def check_grpc_poller(loop: EventLoop) -> None:
     problem = None
     # Nothing can listen at this address, so every call completes at once with an error.
     async with grpc.aio.insecure_channel("unix:/dev/null") as channel:
-        method: Any = channel.unary_unary("/segue.Check/Poller")
+        method: Any = channel.unary_unary("/segue.Check/Poller", None, None)
         try:
             async with silence_timeout(_CHECK_TIMEOUT_S):
                 await asyncio.gather(*(method(b"").code() for _ in range(_CHECK_CALLS)))
