@@ -6,6 +6,7 @@ The ingress turns text into token ids, submits them to a router and streams the 
 - `inference` runs the requests of all adapters. It uses the packages below.
 - `http` serves connections, reads request bodies and writes responses.
 - `tenants` checks API keys and rate limits.
+- `limits` and `sharing` bound the memory and time of requests, and divide them among tenants.
 - `text` applies chat templates, tokenizes and detokenizes.
 - `tools` builds grammars and parses tool calls and reasoning.
 - `upstream` holds the clients of the routers and the catalog.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 from importlib.metadata import version
 
+from pydantic_core import to_json
 from starlette import responses, routing
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -60,8 +61,9 @@ async def _openapi(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
 
 
 @cache
-def _openapi_document() -> object:
-    return openapi_document(_routes(), _VERSION)
+def _openapi_document() -> bytes:
+    """Encode the document once, because clients without a key can ask for it on every connection."""
+    return to_json(openapi_document(_routes(), _VERSION))
 
 
 async def _healthz(_api: ApiContext, _exchange: Exchange) -> JsonResponse:

@@ -1,6 +1,6 @@
 """Bounds on the memory and CPU time that requests may use (README.md, "Limits").
 
-Memory that a request keeps is reserved from one `MemoryBudget`. Scratch memory, which for the tokenizer is over a
+Memory that a request keeps is reserved from one `Budget`. Scratch memory, which for the tokenizer is over a
 hundred times its input, is bounded by running large parsing, rendering and tokenizing steps one at a time (`offload`).
 """
 
@@ -11,10 +11,12 @@ import ctypes
 import platform
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
 from segue_ingress.errors import ApiError, bad_request, overloaded
+from segue_ingress.sharing import Budget, FairQueue
 
 T = TypeVar("T")
 
@@ -25,6 +27,10 @@ _M_MMAP_THRESHOLD = -3  # malloc.h
 # The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _EXECUTOR = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
+_TURNS = FairQueue()
+
+CURRENT_TENANT = ContextVar("tenant", default="")
+"""The id of the tenant that is charged for this task's steps on the prompt thread. Authentication sets it."""
 
 
 def pin_mmap_threshold() -> None:
@@ -37,7 +43,7 @@ def pin_mmap_threshold() -> None:
 
 
 async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
-    """Run a CPU-bound step on the prompt thread; its exceptions are raised here.
+    """Run a CPU-bound step on the prompt thread, whose time tenants share equally. Its exceptions are raised here.
 
     Args:
         step: The function to call.
@@ -45,25 +51,25 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
     """
     if inline:
         return step()
-    pending = [step]
-    try:
-        return await asyncio.get_running_loop().run_in_executor(_EXECUTOR, lambda: pending.pop()())
-    finally:
-        pending.clear()  # a cancelled step stays in the executor's queue and must not keep its input alive
-
-
-@dataclass
-class MemoryBudget:
-    """Memory shared by all requests in flight. Used from the event loop only."""
-
-    capacity_bytes: int
-    reserved_bytes: int = 0
+    async with _TURNS.turn(CURRENT_TENANT.get()):
+        running = asyncio.get_running_loop().run_in_executor(_EXECUTOR, step)
+        try:
+            return await asyncio.shield(running)
+        except asyncio.CancelledError:
+            # A thread cannot be interrupted. A client that disconnects still holds its slot and pays for the step.
+            await asyncio.wait([running])
+            raise
 
 
 class Reservation:
-    """One request's part of the budget."""
+    """One request's part of the memory budget, in bytes.
 
-    def __init__(self, budget: MemoryBudget) -> None:
+    Attributes:
+        tenant: The id of the tenant whose share is used. It must not change while bytes are reserved.
+    """
+
+    def __init__(self, budget: Budget) -> None:
+        self.tenant = ""
         self._budget = budget
         self._bytes = 0
 
@@ -75,14 +81,18 @@ class Reservation:
     def add(self, size: int, *, uploading: bool = False) -> None:
         """Reserve `size` more bytes. This never waits, because requests that each hold a part would deadlock.
 
-        The last quarter of the budget is kept for small requests, so a few large ones cannot lock them out. The
-        last eighth is also closed to requests that are still `uploading`, because an upload may stall.
+        A tenant's requests are also kept from locking out each other. Large ones may fill three quarters of what other
+        tenants leave. Those that are still `uploading` may stall, so they cannot use the last eighth of the share.
 
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.
         """
         budget, total = self._budget, self._bytes + size
-        limit = budget.capacity_bytes if total <= _SMALL_REQUEST_BYTES else budget.capacity_bytes * 3 // 4
+
+        def limit_in(room: int) -> int:
+            return budget.share_of(room) if total <= _SMALL_REQUEST_BYTES else room * 3 // 4
+
+        limit = limit_in(budget.capacity)
         if total > limit:
             raise ApiError(
                 413,
@@ -90,20 +100,20 @@ class Reservation:
                 "send fewer or shorter prompts, or raise the setting `request_memory_bytes`.",
                 code="body_too_large",
             )
-        if uploading:
-            limit = min(limit, budget.capacity_bytes * 7 // 8)
-        if budget.reserved_bytes + size > limit:
+        room, held = budget.room_for(self.tenant), budget.held_by(self.tenant)
+        limit = min(limit_in(room), budget.share_of(room) * 7 // 8) if uploading else limit_in(room)
+        if held + size > limit:
             raise overloaded(
-                f"Requests in flight hold {budget.reserved_bytes} of {limit} bytes of memory and this one needs "
-                f"{size} more: retry later, or raise the setting `request_memory_bytes`.",
+                f"This tenant's requests hold {held} of the {limit} bytes of memory that they may use now, and this "
+                f"one needs {size} more: retry later, or raise the setting `request_memory_bytes`.",
                 1.0,
             )
         self._bytes = total
-        budget.reserved_bytes += size
+        budget.add(self.tenant, size)
 
     def release(self) -> None:
         """Give all reserved bytes back to the budget."""
-        self._budget.reserved_bytes -= self._bytes
+        self._budget.add(self.tenant, -self._bytes)
         self._bytes = 0
 
 

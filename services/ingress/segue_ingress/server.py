@@ -17,9 +17,10 @@ from segue.tunnel import Registry
 from segue_ingress.app import build_app
 from segue_ingress.http.server import HttpServer
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.limits import MemoryBudget, pin_mmap_threshold
+from segue_ingress.limits import pin_mmap_threshold
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings, paths_by_name
+from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenants
 from segue_ingress.tenants.keys_file import KeysFileError
 from segue_ingress.text.model_files import ModelFilesError, find_model_folder
@@ -58,7 +59,7 @@ class Ingress:
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
                 await service.set_ready(reason)
-            api.metrics.counters.request_memory_bytes = api.memory.reserved_bytes
+            api.metrics.counters.request_memory_bytes = api.memory.reserved
             with suppress(TimeoutError):
                 async with asyncio.timeout(_STATUS_INTERVAL_S):
                     await self.tunnels.wait_for_change()
@@ -98,7 +99,9 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     api = ApiContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),
-        memory=MemoryBudget(int(settings.request_memory_bytes)),
+        memory=Budget(int(settings.request_memory_bytes), tenants.are_several),
+        request_slots=Budget(settings.max_requests, tenants.are_several),
+        choice_slots=Budget(settings.max_requests, tenants.are_several),
         directory=ModelDirectory(catalog, tokenizers),
         router_client=RouterClient(
             tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens

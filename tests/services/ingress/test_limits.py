@@ -19,9 +19,10 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 from segue_ingress.errors import ApiError
 from segue_ingress.http import server as http_server
 from segue_ingress.http.json_limits import MAX_NODES, estimate_memory
-from segue_ingress.limits import MemoryBudget, PromptMeter, Reservation
+from segue_ingress.limits import PromptMeter, Reservation
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.completions import CompletionBody
+from segue_ingress.sharing import Budget
 from segue_ingress.text import token_cache
 from segue_ingress.text import tokenizer as tokenizer_module
 from segue_ingress.text.model_files import ModelFiles
@@ -118,7 +119,7 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
 
 
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
-    meter = PromptMeter(4_096, "prompt", Reservation(MemoryBudget(1 << 30)))
+    meter = PromptMeter(4_096, "prompt", Reservation(Budget(1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
         await ModelTokenizer.load("m", folder).encode("a " * 1_000_000, meter)
     assert meter.tokens < 20_000
@@ -140,12 +141,12 @@ async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folde
         budget, port = harness.ingress.api.memory, harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 8000000\r\n\r\n" + b" " * (3 << 20))
-        await eventually(lambda: budget.reserved_bytes == 3 << 20, "upload received")
+        await eventually(lambda: budget.reserved == 3 << 20, "upload received")
         assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 429
         assert (await harness.chat()).status_code == 200
         writer.close()
         await harness.wait_idle()
-        assert budget.reserved_bytes == 0
+        assert budget.reserved == 0
         assert (await post(port, TEXT, b" " * (8 << 20)))[0] == 413
 
 
@@ -196,7 +197,7 @@ async def test_stalled_uploads_cannot_hold_all_slots_or_connections(
         memory = harness.ingress.api.memory
         for count, (_, writer) in enumerate(reversed(uploads), 1):
             writer.write(HEAD + b"content-length: 100\r\n\r\n{")
-            await eventually(lambda count=count: memory.reserved_bytes == count, "upload started")
+            await eventually(lambda count=count: memory.reserved == count, "upload started")
 
         assert (await harness.chat()).status_code == 200
 
@@ -213,8 +214,8 @@ async def test_small_stalled_uploads_cannot_hold_all_memory(folder: Path) -> Non
         memory, port = harness.ingress.api.memory, harness.ingress.server.port
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(HEAD + b"content-length: 2000000\r\n\r\n" + b" " * (896 << 10))
-        await eventually(lambda: memory.reserved_bytes == 896 << 10, "upload holds seven eighths of the budget")
+        await eventually(lambda: memory.reserved == 896 << 10, "upload holds seven eighths of the budget")
         assert (await harness.chat()).status_code == 200
         writer.write(b" ")
-        await eventually(lambda: memory.reserved_bytes == 0, "upload rejected")
+        await eventually(lambda: memory.reserved == 0, "upload rejected")
         writer.close()

@@ -32,7 +32,7 @@ _ERROR_TYPES = {
 async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message, in Anthropic's format."""
     exchange.response.headers["request-id"] = exchange.request_id
-    tenant = api.authenticate(exchange)
+    tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(MessagesBody)
     generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)))
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)

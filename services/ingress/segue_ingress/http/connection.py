@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+import socket
+import struct
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, cast
 
 import h11
+from starlette.types import Scope
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-FLOW_CONTROL = "flow_control"
-"""The key of the connection's `FlowControl` in the `state` of each request's ASGI scope."""
-
+_STATE_KEY = "connection"
+_STALL_TIMEOUT_S = 30.0
+_WRITE_BUFFER_BYTES = 16 << 10
+_MAX_BUFFERING_CONNECTIONS = 128  # Without a request slot. Each can hold about 0.5 MiB, most of it in the kernel.
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 _MAX_HEADERS = 128
 _MAX_HEAD_BYTES = 32 << 10
 _MAX_BODY_CHUNKS = 1 << 14
@@ -20,11 +29,18 @@ class _BoundedParser(h11.Connection):
     """Refuse floods of headers or transfer-encoding chunks, each of which costs far more than its bytes."""
 
     _chunks = 0
+    keep_alive = True
+    """Whether the connection stays open after the current request."""
+    has_backlog = False
+    """Whether pipelined requests wait in the buffer."""
 
     def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
         event = super().next_event()
+        self.has_backlog = event is h11.PAUSED and bool(self.trailing_data[0])
         if isinstance(event, h11.Request):
             self._chunks = 0
+            closes = any(name == b"connection" and b"close" in value.lower() for name, value in event.headers)
+            self.keep_alive = event.http_version >= b"1.1" and not closes
             if len(event.headers) > _MAX_HEADERS:
                 raise h11.RemoteProtocolError("too many headers")
             if len(event.target) + sum(len(name) + len(value) for name, value in event.headers) > _MAX_HEAD_BYTES:
@@ -36,55 +52,111 @@ class _BoundedParser(h11.Connection):
         return event
 
 
-class BoundedProtocol(H11Protocol):
-    """An HTTP/1.1 connection with an idle timeout and a limit on the number of connections.
+class Connection(FlowControl):
+    """The state that a connection shares with its request handlers, on top of uvicorn's flow control.
 
-    At the limit, a new connection evicts the one that has waited longest for a request or for the rest of an upload.
-    The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
+    Attributes:
+        tenant: The id of the tenant that last authenticated on it, or "" if none has.
+        serving: Whether its request holds one of the `max_requests` slots.
+        lost: Whether it is closed or evicted.
     """
 
-    def __init__(self, *, max_connections: int, **options: Any) -> None:
+    def __init__(self, transport: asyncio.Transport, parser: _BoundedParser) -> None:
+        super().__init__(transport)
+        self.tenant = ""
+        self.serving = False
+        self.lost = False
+        self._parser = parser
+
+    def closes_in_mid_upload(self) -> bool:
+        """Return whether a response would end the connection while the client is still sending its body."""
+        parser = self._parser
+        uploading = parser.their_state is h11.SEND_BODY and not parser.they_are_waiting_for_100_continue
+        return uploading and not parser.keep_alive
+
+    def resume_reading(self) -> None:
+        # uvicorn reads more for each pipelined request that it serves, so the backlog would grow without bound.
+        if not self._parser.has_backlog:
+            super().resume_reading()
+
+
+def connection_of(scope: Scope) -> Connection:
+    """Return the connection on which a request arrived."""
+    return cast("Connection", scope["state"][_STATE_KEY])
+
+
+class BoundedProtocol(H11Protocol):
+    """An HTTP/1.1 connection with timeouts, and limits on the number of connections and on their buffers.
+
+    At the limit, a new connection evicts one that holds no request slot (`_choose_victim`). Only if there is none does
+    it evict the response that has been blocked for longest. A response that is not blocked is never evicted.
+    The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
+
+    Args:
+        max_connections: The most connections that the server keeps.
+        buffering: The server's connections that hold unread output or pipelined requests. They all update this set.
+    """
+
+    conn: _BoundedParser
+    flow: Connection
+
+    def __init__(self, *, max_connections: int, buffering: set[BoundedProtocol], **options: Any) -> None:
         super().__init__(**options)
         self.conn = _BoundedParser(h11.SERVER, _MAX_HEAD_BYTES)
         self._max_connections = max_connections
+        self._buffering = buffering
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._waiting_since = 0.0  # When the client last began a request or got a response, or writing was blocked.
 
     @property
     def _idle(self) -> bool:
         return self.cycle is None or self.cycle.response_complete or self.transport.is_closing()
 
-    @property
-    def _evictable(self) -> bool:
-        """Whether the connection is waiting for its client to send a request or the rest of a body."""
-        return self._idle or self.cycle.more_body
-
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.app_state = {FLOW_CONTROL: self.flow}
+        transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
+        self.flow = Connection(transport, self.conn)
+        self.app_state = {_STATE_KEY: self.flow}
+        self._waiting_since = self.loop.time()
         self._start_idle_timer()
         if len(self.connections) > self._max_connections:
-            evictable = (other for other in self.connections if isinstance(other, BoundedProtocol) and other._evictable)
-            victim = min(evictable, key=lambda other: (other is self, other._idle_timer.when()))
-            self.connections.discard(victim)
-            victim.transport.abort()
+            others = cast("set[BoundedProtocol]", self.connections) - {self}
+            candidates = [other for other in others if not other.flow.serving]
+            _choose_victim(candidates or [other for other in others if other.flow.write_paused] or [self])._evict()
 
     def data_received(self, data: bytes) -> None:
         previous_request = self.cycle
         super().data_received(data)
         if self.cycle is not previous_request:
-            # The timer also orders evictions, and a new upload on an old connection should not go first.
-            self._idle_timer.cancel()
-            self._start_idle_timer()
+            self._waiting_since = self.loop.time()
+        self._track_buffers()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._idle_timer.cancel()
+        self._forget()
         self._unset_keepalive_if_required()  # after a reset, uvicorn's timer would keep the buffers alive
         super().connection_lost(exc)
 
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._waiting_since = self.loop.time()
+        self._stall_timer = self.loop.call_later(_STALL_TIMEOUT_S, self._evict)
+        self._track_buffers()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        self._track_buffers()
+
     def on_response_complete(self) -> None:
         self.cycle.body = bytearray()  # Free the unread part of a rejected body.
+        self._waiting_since = self.loop.time()
         self._idle_timer.cancel()
         self._start_idle_timer()
         super().on_response_complete()
+        if not self.transport.is_closing():
+            self.flow.resume_reading()  # The last request of a backlog may have begun just now.
+        self._track_buffers()
 
     def send_400_response(self, msg: str) -> None:
         if self.cycle is not None:
@@ -102,6 +174,44 @@ class BoundedProtocol(H11Protocol):
 
     def _drop_if_idle(self) -> None:
         if self._idle:
-            self.transport.abort()
+            self._evict()
         else:
             self._start_idle_timer()
+
+    def _track_buffers(self) -> None:
+        if self.flow.lost or not (self.flow.write_paused or self.conn.has_backlog):
+            self._buffering.discard(self)
+            return
+        self._buffering.add(self)
+        if len(self._buffering) > _MAX_BUFFERING_CONNECTIONS and not self.flow.serving:
+            self.loop.call_soon(self._trim_buffering)  # uvicorn may be in the middle of a write.
+
+    def _trim_buffering(self) -> None:
+        candidates = {other for other in self._buffering if not other.flow.serving}
+        while len(candidates) > _MAX_BUFFERING_CONNECTIONS:
+            victim = _choose_victim(candidates)
+            candidates.remove(victim)
+            victim._evict()
+
+    def _evict(self) -> None:
+        self._forget()
+        if self.cycle is not None:
+            self.cycle.disconnected = True  # The handler may run before `connection_lost` does.
+        if self.transport.get_write_buffer_size():
+            with suppress(OSError):  # After a plain close, the kernel would keep the unread output for minutes.
+                self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        self.transport.abort()
+
+    def _forget(self) -> None:
+        self.flow.lost = True
+        self.connections.discard(self)
+        self._buffering.discard(self)
+        self._idle_timer.cancel()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+
+
+def _choose_victim(candidates: Collection[BoundedProtocol]) -> BoundedProtocol:
+    """Return the longest-waiting connection of the tenant with the most. Clients without a key count as one tenant."""
+    counts = Counter(candidate.flow.tenant for candidate in candidates)
+    return min(candidates, key=lambda candidate: (-counts[candidate.flow.tenant], candidate._waiting_since))

@@ -16,13 +16,15 @@ from starlette.types import Receive, Scope, Send
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
+from segue_ingress.http.connection import connection_of
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ignored_fields, parse_body
 from segue_ingress.http.json_limits import estimate_memory
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.responses import ResponseWriter
-from segue_ingress.limits import MemoryBudget, Reservation, offload
+from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings
+from segue_ingress.sharing import Budget
 
 T = TypeVar("T")
 
@@ -43,14 +45,15 @@ class HttpContext:
 
     settings: IngressSettings
     metrics: RequestMetrics
-    memory: MemoryBudget
+    memory: Budget
+    request_slots: Budget
     abort_requests: asyncio.Event = field(default_factory=asyncio.Event)
     """Set near the end of the shutdown grace period to fail the requests that are still running."""
 
 
 @dataclass(frozen=True)
 class JsonResponse:
-    """A handler's result when it does not stream."""
+    """A handler's result when it does not stream. `content` is sent as it is if it is bytes."""
 
     content: object
     status: int = 200
@@ -78,30 +81,48 @@ class Exchange:
     def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
         self.request_id = new_request_id()
         self.request = request
-        self.response = ResponseWriter(request.scope, send, self.request_id)
+        self.response = ResponseWriter(request, send, self.request_id)
         self.memory = Reservation(context.memory)
         self.errors = errors
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
+        self.resources.callback(self._release_slot)
         self._context = context
+        self._connection = connection_of(request.scope)
+        self._tenant = ""
+        self._has_slot = False
         self._small_body = True
 
-    async def admit(self, schema: type[BodyT]) -> BodyT:
-        """Read the JSON body, take one of the `max_requests` slots, and return the parsed body.
+    def assign_to(self, tenant: str) -> None:
+        """Count the request's slot, memory, connection and time on the prompt thread as this tenant's."""
+        self._tenant = self.memory.tenant = self._connection.tenant = tenant
+        CURRENT_TENANT.set(tenant)
 
-        The slot is taken after the upload, so stalled uploads cannot lock out other clients. Uploads are bounded by
-        the connection limit and the memory budget instead.
+    def take_slot(self) -> None:
+        """Take one of the `max_requests` slots, or raise `ApiError` (429) if the tenant holds its share of them."""
+        slots = self._context.request_slots
+        if not slots.try_take(self._tenant):
+            raise overloaded(
+                f"This tenant has {slots.held_by(self._tenant)} requests in flight, which is its share of the ingress "
+                "now: retry later, or raise the setting `max_requests`.",
+                1.0,
+            )
+        self._has_slot = self._connection.serving = True
+        self._context.metrics.counters.requests_in_flight = slots.reserved
+
+    async def admit(self, schema: type[BodyT]) -> BodyT:
+        """Read and parse the JSON body of an authenticated request.
+
+        The request gives up its `max_requests` slot during the upload, so stalled uploads cannot lock out other clients
+        of the same tenant. They still count against the tenant's concurrency limit, memory and connections.
 
         Raises:
             ApiError: 400 or 413 for an unacceptable body, 408 for a slow one, 429 if no slot or memory is free.
             ClientDisconnectedError: If the client disconnects during the upload.
         """
-        settings, counters = self._context.settings, self._context.metrics.counters
-        raw = await read_body(self.request, int(settings.max_body_bytes), self.memory)
-        if counters.requests_in_flight >= settings.max_requests:
-            raise overloaded(f"{settings.max_requests} requests are being served already.", 1.0)
-        counters.requests_in_flight += 1
-        self.resources.callback(self._release_slot)
+        self._release_slot()
+        raw = await read_body(self.request, int(self._context.settings.max_body_bytes), self.memory)
+        self.take_slot()
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         self.memory.add(await self.offload(lambda: estimate_memory(raw)))
         body = await self.offload(lambda: parse_body(schema, raw))
@@ -137,7 +158,10 @@ class Exchange:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _release_slot(self) -> None:
-        self._context.metrics.counters.requests_in_flight -= 1
+        if self._has_slot:
+            self._has_slot = self._connection.serving = False
+            self._context.request_slots.add(self._tenant, -1)
+            self._context.metrics.counters.requests_in_flight = self._context.request_slots.reserved
 
     async def _wait_for_disconnect(self) -> None:
         while (await self.request.receive())["type"] != "http.disconnect":
@@ -201,6 +225,7 @@ class Endpoint:
                 await response.send_event(body, exchange.errors.event_name)
                 await response.end_stream()
             else:
+                exchange.resources.close()  # The response may have to wait for the rest of a refused upload.
                 await response.send_json(body, error.status, error.headers())
         except ClientDisconnectedError:
             return _record_disconnect(span)

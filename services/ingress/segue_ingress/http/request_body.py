@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from starlette.requests import Request
 
@@ -10,6 +11,7 @@ from segue_ingress.errors import ApiError, ClientDisconnectedError
 from segue_ingress.limits import Reservation
 
 _UPLOAD_TIMEOUT_S = 60.0
+_LINGER_S = 2.0
 
 
 async def read_body(request: Request, max_bytes: int, memory: Reservation) -> bytes:
@@ -34,18 +36,18 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
                 body += message.pop("body")
                 if len(body) > max_bytes:
                     raise _too_large(max_bytes)
-                try:
-                    memory.add(size, uploading=more_body)
-                except ApiError:
-                    body.clear()
-                    memory.release()
-                    # Discard the rest first, or a client with `Connection: close` sees a reset instead of the status.
-                    while more_body:
-                        more_body = (await request.receive()).get("more_body", False)
-                    raise
+                memory.add(size, uploading=more_body)
     except TimeoutError:
         raise ApiError(408, f"The body did not arrive within {_UPLOAD_TIMEOUT_S:g} s.", code="timeout") from None
     return bytes(body)
+
+
+async def discard_body(request: Request) -> None:
+    """Read the rest of an unfinished upload without keeping it, until it ends, pauses or takes too long."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
+            while (await asyncio.wait_for(request.receive(), _LINGER_S)).get("more_body", False):
+                pass
 
 
 def _too_large(max_bytes: int) -> ApiError:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 
 from pydantic_core import to_json
-from starlette.types import Message, Scope, Send
-from uvicorn.protocols.http.flow_control import FlowControl
+from starlette.requests import Request
+from starlette.types import Message, Send
 
 from segue_ingress.errors import ClientDisconnectedError
-from segue_ingress.http.connection import FLOW_CONTROL
+from segue_ingress.http.connection import connection_of
+from segue_ingress.http.request_body import discard_body
 
 _SLICE_BYTES = 16 << 10
-_STALL_TIMEOUT_S = 30.0
 _EVENT_STREAM_HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
     "cache-control": "no-cache",
@@ -24,7 +23,7 @@ _EVENT_STREAM_HEADERS = {
 class ResponseWriter:
     """The response to one request. Call `send_json` once, or `send_event` repeatedly and then `end_stream`.
 
-    Every method raises `ClientDisconnectedError` if the client reads nothing for `_STALL_TIMEOUT_S`.
+    Every method raises `ClientDisconnectedError` if the connection is lost or evicted while it waits for the client.
 
     Attributes:
         headers: Sent with the response, whether it is a success or an error.
@@ -32,22 +31,24 @@ class ResponseWriter:
             still have its own status.
     """
 
-    def __init__(self, scope: Scope, send: Send, request_id: str) -> None:
+    def __init__(self, request: Request, send: Send, request_id: str) -> None:
+        self._request = request
         self._asgi_send = send
-        self._flow: FlowControl = scope["state"][FLOW_CONTROL]
+        self._connection = connection_of(request.scope)
         self.headers = {"x-request-id": request_id}
         self.streaming = False
 
     async def send_json(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
-        """Send a complete JSON response."""
-        body = _encode_json(content)
+        """Send a complete JSON response. Bytes are taken to be encoded already."""
+        body = content if isinstance(content, bytes) else _encode_json(content)
+        lingers = self._connection.closes_in_mid_upload()
         await self._send_head(
             status, {"content-type": "application/json", "content-length": str(len(body)), **(headers or {})}
         )
-        # Slices keep an unread response from outliving its request in the connection's write buffer.
-        for start in range(0, len(body), _SLICE_BYTES):
-            end = start + _SLICE_BYTES
-            await self._send_body(body[start:end], more_body=end < len(body))
+        await self._send_body(body, more_body=lingers)
+        if lingers:  # Closing a socket with unread data resets it, and the client would not see the response.
+            await discard_body(self._request)
+            await self._send_body(b"", more_body=False)
 
     async def send_event(self, data: Mapping[str, object] | str, name: str | None = None) -> None:
         """Send one event, optionally named. A mapping is encoded as JSON; a string is sent verbatim."""
@@ -68,16 +69,20 @@ class ResponseWriter:
         await self._send({"type": "http.response.start", "status": status, "headers": encoded})
 
     async def _send_body(self, body: bytes, *, more_body: bool) -> None:
-        await self._send({"type": "http.response.body", "body": body, "more_body": more_body})
+        # Slices keep an unread response from outliving its request in the connection's write buffer.
+        for start in range(0, len(body) or 1, _SLICE_BYTES):
+            end = start + _SLICE_BYTES
+            more = more_body or end < len(body)
+            await self._send({"type": "http.response.body", "body": body[start:end], "more_body": more})
 
     async def _send(self, message: Message) -> None:
+        if self._connection.write_paused:
+            await self._connection.drain()  # The connection's stall timer bounds this wait.
+            if self._connection.lost:
+                raise ClientDisconnectedError
         try:
-            if self._flow.write_paused:
-                async with asyncio.timeout(_STALL_TIMEOUT_S):
-                    await self._asgi_send(message)
-            else:  # This cannot block, and a timer would cost half as much as the write.
-                await self._asgi_send(message)
-        except (TimeoutError, OSError):
+            await self._asgi_send(message)
+        except OSError:
             raise ClientDisconnectedError from None
 
 

@@ -18,6 +18,7 @@ from segue_ingress.http.connection import BoundedProtocol
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
 _RECEIVE_BUFFER_BYTES = 64 << 10
+_UNSENT_BYTES = 32 << 10
 _SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
 _KEEP_ALIVE_S = 75
 _START_TIMEOUT_S = 10.0
@@ -62,11 +63,14 @@ class HttpServer:
             ) from None
         # Connections inherit these sizes. By default the kernel would buffer megabytes for each slow reader.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        # The rest of the send buffer is for bytes on their way, which a client that does not read cannot fill.
+        with contextlib.suppress(OSError):  # Some sandboxed kernels lack the option.
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
-        protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS)
+        protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS, buffering=set())
         self._server = _Server(
             uvicorn.Config(
                 app,

@@ -5,6 +5,7 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `generation` prepares and runs a request with the dependencies in `context`. It uses the modules below.
 - `prompts` tokenizes the input.
 - `router_request` applies the defaults and builds what routers and workers receive.
+- `choice_slots` limits how many choices run at once.
 - `choice_output` turns the tokens of one choice into events.
 - `serving_details` reports workers, cache reuse and timings.
 - `tracing` describes the request in a span.

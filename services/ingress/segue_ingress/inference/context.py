@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from segue_ingress.errors import bad_request
 from segue_ingress.http.endpoint import Exchange, HttpContext
+from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
 from segue_ingress.text.token_cache import TokenCache
 from segue_ingress.tools.compiler import GrammarCompiler
@@ -24,6 +25,8 @@ class ApiContext(HttpContext):
     token_cache: TokenCache
     grammars: GrammarCompiler
     tenants: Tenants
+    choice_slots: Budget
+    """Counts the choices that run beside another choice of their request, each on its own route to a router."""
     not_ready_reason: str | None = "starting"
     """The reason that `/readyz` reports, or None while the ingress is ready."""
 
@@ -40,11 +43,21 @@ class ApiContext(HttpContext):
             raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
         return models[0]
 
-    def authenticate(self, exchange: Exchange) -> Tenant:
-        """Return the tenant that owns the request's API key.
+    def authenticate(self, exchange: Exchange, *, generates: bool = False) -> Tenant:
+        """Return the tenant that owns the request's API key, and count the request against its limits until it ends.
+
+        A handler calls this once, before it does any work. Per-minute limits apply only if the route `generates`.
 
         Raises:
-            ApiError: 401 if keys are configured and this one is missing or unknown.
+            ApiError: 401 if keys are configured and this one is missing or unknown, 429 if the tenant is at a limit
+                or holds its share of the ingress's slots.
         """
         headers = exchange.request.headers
-        return self.tenants.authenticate(headers.get("authorization"), headers.get("x-api-key"))
+        tenant = self.tenants.authenticate(headers.get("authorization"), headers.get("x-api-key"))
+        exchange.assign_to(tenant.id)
+        quota = self.tenants.quota(tenant)
+        if generates:
+            quota.check_rates(0, exchange.response.headers)
+        exchange.resources.enter_context(quota.request_slot(exchange.response.headers))
+        exchange.take_slot()
+        return tenant

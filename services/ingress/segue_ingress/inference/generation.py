@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,6 +13,7 @@ from segue.contracts.v1.common_pb2 import GenerationRequest, Usage
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_logprobs
+from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, EventCallback, Finished, Logprob, Started
 from segue_ingress.inference.prompts import Prompt, tokenize_input
@@ -22,6 +24,7 @@ from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import offload
 from segue_ingress.metrics import RequestCounters
 from segue_ingress.tenants import Tenant
+from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import ChatPrompt, cache_turn
 from segue_ingress.text.messages import TurnTokens
 from segue_ingress.text.token_cache import CacheScope
@@ -40,7 +43,8 @@ async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: 
     """Do everything that precedes the submission to a router.
 
     Raises:
-        ApiError: 404 for an unknown model, 400 if the request does not suit it, 413 or 429 for lack of memory.
+        ApiError: 404 for an unknown model, 400 if the request does not suit it, 413 or 429 for lack of memory,
+            429 if the tenant is over a limit.
         ClientDisconnectedError: If the client disconnects first.
     """
     return await exchange.run_while_connected(_prepare(api, exchange, tenant, request))
@@ -49,6 +53,7 @@ async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: 
 async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
     model = await api.find_model(request.model)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
+    api.tenants.quota(tenant).check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
     plan = _plan_output(request, model, prompts[0].chat)
     grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
     choices: list[_Choice] = []
@@ -109,13 +114,16 @@ class Generation:
         self._tenant = tenant
         self._choices = choices
         self._on_event: EventCallback | None = None
-        self._charge_output: Callable[[int], None]  # Set by `run`.
+        self._quota = api.tenants.quota(tenant)
+        self._allowance: Allowance  # Set by `run`.
         self._event_lock = asyncio.Lock()
 
     async def run(
         self, response_id: str, on_event: EventCallback | None = None, *, stream: bool = False
     ) -> list[Finished]:
-        """Generate all choices concurrently and return them in order. The first failure cancels the others.
+        """Generate all choices and return them in order. The first failure cancels the others.
+
+        Choices run concurrently as far as the tenant has free slots, and pause while it has no token allowance.
 
         Args:
             response_id: The id that the client receives, for the trace.
@@ -127,11 +135,10 @@ class Generation:
             ClientDisconnectedError: If the client disconnects first.
         """
         self._on_event = on_event
-        quota = self._api.tenants.quota(self._tenant)
         prompt_tokens = sum(len(choice.prompt.ids) for choice in self._choices if choice.request.choice_index == 0)
         try:
             with (
-                quota.admit(prompt_tokens, self._exchange.response.headers) as self._charge_output,
+                self._quota.admit(prompt_tokens, self._exchange.response.headers) as self._allowance,
                 inference_span(self.request, self.model.name, response_id, stream=stream) as span,
             ):
                 finished = await self._exchange.run_while_connected(self._run_choices())
@@ -141,9 +148,15 @@ class Generation:
             self._on_event = None  # The callback refers to this object, and the cycle would keep the prompts alive.
 
     async def _run_choices(self) -> list[Finished]:
+        slots = ChoiceSlots(self._tenant.id, self._quota, self._api.choice_slots)
+        tasks = []
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(self._run_choice(choice)) for choice in self._choices]
+                # Choices start in order, so the one that computes a shared prompt never waits for its followers' slots.
+                for choice in self._choices:
+                    await slots.acquire()
+                    tasks.append(group.create_task(self._run_choice(choice)))
+                    tasks[-1].add_done_callback(lambda _: slots.release())
         except BaseExceptionGroup as failures:
             api_errors = (error for error in failures.exceptions if isinstance(error, ApiError))
             raise next(api_errors, failures.exceptions[0]) from None
@@ -153,7 +166,13 @@ class Generation:
         choice.output.parser.streaming = self._on_event is not None
         choice.submitted_at = time.monotonic()
         on_tokens = partial(self._on_tokens, choice)
-        result = await self._api.router_client.generate(choice.request, on_tokens, choice.prefill)
+        result = await self._api.router_client.generate(
+            choice.request,
+            on_tokens,
+            choice.prefill,
+            gate=partial(self._within_allowance, choice),
+            max_slice_tokens=self._quota.max_slice_tokens,
+        )
         await self._emit(choice, choice.output.finish())
         finished = await self._finish(choice, result)
         counters = self._api.metrics.counters
@@ -163,6 +182,17 @@ class Generation:
         self._api.metrics.count_cache_hits(finished.cached_tokens, restored)
         await self._emit(choice, [finished])
         return finished
+
+    @asynccontextmanager
+    async def _within_allowance(self, choice: _Choice, tokens: int) -> AsyncIterator[None]:
+        asked_at = time.monotonic()
+        async with self._allowance.slice(choice.index, tokens, self._api.settings.request_deadline_s):
+            # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
+            waited_s = time.monotonic() - asked_at
+            if choice.started is None:
+                choice.submitted_at += waited_s
+            choice.last_token_at += waited_s
+            yield
 
     async def _on_tokens(self, choice: _Choice, batch: TokenBatch) -> bool:
         now, metrics = time.monotonic(), self._api.metrics
@@ -177,7 +207,8 @@ class Generation:
             self._exchange.memory.add(len(batch.logprobs) * choice.request.sampling.logprobs * _BYTES_PER_LOGPROB)
         charged_tokens = len(choice.output.text.ids)
         events = choice.output.feed(batch.tokens, batch.logprobs)
-        self._charge_output(len(choice.output.text.ids) - charged_tokens)  # Tokens after a stop string are free.
+        # Tokens after a stop string are free.
+        self._allowance.charge(choice.index, len(choice.output.text.ids) - charged_tokens)
         await self._emit(choice, events)
         # Workers never see text, so the ingress must cancel the request at a stop string or a surplus tool call.
         return choice.output.text.stop_string is None and not choice.output.parser.stopped

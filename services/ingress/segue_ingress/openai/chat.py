@@ -34,7 +34,7 @@ from segue_ingress.text.control_tokens import MARK
 
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message. Return None if the response was streamed."""
-    tenant = api.authenticate(exchange)
+    tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ChatBody)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request)

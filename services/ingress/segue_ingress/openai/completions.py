@@ -90,7 +90,7 @@ class CompletionBody(GenerationBody):
 
 async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Continue one or more prompts. Return None if the response was streamed."""
-    tenant = api.authenticate(exchange)
+    tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(CompletionBody)
     generation = await prepare(api, exchange, tenant, body.to_request())
     header = response_header(exchange, generation, "cmpl", "text_completion")

@@ -30,7 +30,7 @@ _PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
 
 async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate a response and store it. Return None if it was streamed."""
-    tenant = api.authenticate(exchange)
+    tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ResponsesBody)
     records, response_id = _records(api, exchange, tenant), new_response_id()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)

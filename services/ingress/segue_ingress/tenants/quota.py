@@ -1,16 +1,22 @@
 """Count one tenant's requests and tokens against its limits.
 
 Each per-minute limit is a token bucket that holds one minute's allowance and refills continuously. A request pays for
-its prompt at admission and for its output as it is generated. Nothing is reserved for `max_tokens`, which is often the
-whole context. A running answer is never cut off, so it can overdraw the bucket; later requests then wait for the debt.
+its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
+whole context.
+
+Output is generated in slices, and a slice starts only if the bucket holds more than the running slices may still use.
+Any number of requests and choices therefore overdraw the bucket by at most one slice, plus the prompts that were
+admitted while slices ran. An answer without allowance waits between two slices, where it holds nothing on a worker.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
-from collections.abc import Callable, Iterator, MutableMapping
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, MutableMapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 
 from segue.counters import counter_by
@@ -19,6 +25,8 @@ from segue_ingress.tenants.keys_file import Limits
 
 _MINUTE_S = 60.0
 _CONCURRENCY_RETRY_S = 1.0  # The end of a running request cannot be predicted.
+_SLICES_PER_MINUTE = 4  # Under a low limit, shorter slices keep the overdraft and a stream's pauses to about 15 s.
+_RECHECK_S = 1.0  # The longest time for which a waiting slice overlooks a changed limit.
 
 
 @dataclass
@@ -78,7 +86,7 @@ class Quota:
     """One tenant's usage on this ingress, shared by all of its keys and all APIs.
 
     Attributes:
-        running: The tenant's admitted requests that have not ended.
+        running: The tenant's slots in use: one for each request, and one for each further choice that is running.
     """
 
     def __init__(self, counters: RateLimitCounters, clock: Callable[[], float] = time.monotonic) -> None:
@@ -87,6 +95,15 @@ class Quota:
         self._max_running: int | None = None
         self._requests = _Bucket(clock)
         self._tokens = _Bucket(clock)
+        self._promised_tokens = 0  # The output that running slices may still generate.
+        # The requests that wait for allowance, each with one entry. Answers that have begun go first.
+        self._continuing: deque[asyncio.Event] = deque()
+        self._starting: deque[asyncio.Event] = deque()
+
+    @property
+    def max_slice_tokens(self) -> int | None:
+        """The longest slice that suits the token limit, or None if there is no limit."""
+        return self._tokens.limit and max(1, self._tokens.limit // _SLICES_PER_MINUTE)
 
     def set_limits(self, limits: Limits) -> None:
         """Apply new limits without forgetting recent usage or running requests."""
@@ -94,9 +111,42 @@ class Quota:
         self._tokens.set_limit(limits.tokens_per_minute)
         self._max_running = limits.concurrent_requests
 
+    def try_take_slot(self) -> bool:
+        """Take one of the tenant's `concurrent_requests` if one is free, and return whether it did."""
+        if self._max_running is not None and self.running >= self._max_running:
+            return False
+        self.running += 1
+        return True
+
+    def release_slot(self) -> None:
+        self.running -= 1
+
     @contextmanager
-    def admit(self, prompt_tokens: int, headers: MutableMapping[str, str]) -> Iterator[Callable[[int], None]]:
-        """Count one request as running for the duration of the block.
+    def request_slot(self, headers: MutableMapping[str, str]) -> Iterator[None]:
+        """Hold a slot during the block, or set the rate limit `headers` and raise `ApiError` (429)."""
+        if not self.try_take_slot():
+            headers.update(self._headers())
+            message = (
+                f"The limit of {self._max_running} concurrent requests is reached, counting each running choice: "
+                "try again when one has ended."
+            )
+            raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
+        try:
+            yield
+        finally:
+            self.release_slot()
+
+    def check_rates(self, prompt_tokens: int, headers: MutableMapping[str, str]) -> None:
+        """Set the rate limit `headers` and raise `ApiError` (429) if a per-minute limit refuses such a request now."""
+        if refusal := self._rate_refusal(prompt_tokens):
+            headers.update(self._headers())
+            if refusal.retry_after_s is None:
+                headers["x-should-retry"] = "false"  # The OpenAI and Anthropic clients otherwise retry every 429.
+            raise refusal
+
+    @contextmanager
+    def admit(self, prompt_tokens: int, headers: MutableMapping[str, str]) -> Iterator[Allowance]:
+        """Charge one request and its prompt, and meter its output for the duration of the block.
 
         If the block raises `ApiError` before any output, the cluster did not serve the request, and it is refunded. A
         disconnect is not refunded, or a client could have prompts prefilled for free.
@@ -105,68 +155,123 @@ class Quota:
             prompt_tokens: The total length of the request's prompts, each counted once whatever `n` is.
             headers: The response's headers. The rate limit headers are set at admission and again at the end.
 
-        Yields:
-            A function to call with each number of newly generated tokens.
-
         Raises:
-            ApiError: 429 if a limit is reached. The refused request costs nothing.
+            ApiError: 429 if a per-minute limit is reached. The refused request costs nothing.
         """
-        output_tokens = 0
-
-        def charge_output(tokens: int) -> None:
-            nonlocal output_tokens
-            output_tokens += tokens
-            self._tokens.charge(tokens)
-
-        if refusal := self._refusal(prompt_tokens):
-            headers.update(self._headers())
-            if refusal.retry_after_s is None:
-                headers["x-should-retry"] = "false"  # The OpenAI and Anthropic clients otherwise retry every 429.
-            raise refusal
+        self.check_rates(prompt_tokens, headers)
         self._requests.charge(1)
         self._tokens.charge(prompt_tokens)
         headers.update(self._headers())
-        self.running += 1
+        allowance = Allowance(self)
         try:
-            yield charge_output
+            yield allowance
         except ApiError:
-            if not output_tokens:
+            if not allowance.output_tokens:
                 self._requests.charge(-1)
                 self._tokens.charge(-prompt_tokens)
             raise
         finally:
-            self.running -= 1
             headers.update(self._headers())
 
-    def _refusal(self, prompt_tokens: int) -> ApiError | None:
-        """Return the error of the limit with the longest wait, so that a retry after that wait passes all limits."""
+    def _rate_refusal(self, prompt_tokens: int) -> ApiError | None:
+        """Return the error of the limit with the longest wait, so that a retry after that wait passes both limits."""
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
-            self._counters.rate_limited["tokens"] += 1
-            return _rate_limited(
+            return self._refusal(
+                "tokens",
                 f"The prompt has {prompt_tokens} tokens, more than the limit of {self._tokens.limit} tokens per "
-                "minute: shorten it, or ask the operator for a higher limit."
+                "minute: shorten it, or ask the operator for a higher limit.",
             )
-        requests_wait_s, tokens_wait_s = self._requests.wait_s(1), self._tokens.wait_s(prompt_tokens)
+        # A new request would wait behind the answers that have run out of allowance, possibly until its deadline.
+        needed = prompt_tokens + (self._promised_tokens if self._continuing else 0)
+        requests_wait_s, tokens_wait_s = self._requests.wait_s(1), self._tokens.wait_s(needed)
         if tokens_wait_s > requests_wait_s:
-            self._counters.rate_limited["tokens"] += 1
-            limit, wait_s = f"{self._tokens.limit} tokens per minute", tokens_wait_s
+            unit, limit, wait_s = "tokens", self._tokens.limit, tokens_wait_s
         elif requests_wait_s:
-            self._counters.rate_limited["requests"] += 1
-            limit, wait_s = f"{self._requests.limit} requests per minute", requests_wait_s
-        elif self._max_running is not None and self.running >= self._max_running:
-            self._counters.rate_limited["concurrency"] += 1
-            message = f"The limit of {self._max_running} concurrent requests is reached: try again when one has ended."
-            return _rate_limited(message, _CONCURRENCY_RETRY_S)
+            unit, limit, wait_s = "requests", self._requests.limit, requests_wait_s
         else:
             return None
-        return _rate_limited(f"The limit of {limit} is reached: try again in {_format_duration(wait_s)}.", wait_s)
+        message = f"The limit of {limit} {unit} per minute is reached: try again in {_format_duration(wait_s)}."
+        return self._refusal(unit, message, wait_s)
+
+    async def _wait_for_allowance(self, timeout_s: float, *, begun: bool) -> None:
+        """Wait until a slice may start. The caller must add it to the promised tokens before it yields to the loop."""
+        queue, wake = self._continuing if begun else self._starting, asyncio.Event()
+        queue.append(wake)
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    is_next = wake is (self._continuing or self._starting)[0]
+                    wait_s = self._tokens.wait_s(self._promised_tokens)
+                    if is_next and not wait_s:
+                        return
+                    wake.clear()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(min(wait_s, _RECHECK_S) if is_next else None):
+                            await wake.wait()
+        except TimeoutError:
+            message = (
+                f"The answer waited {timeout_s:g} s for the limit of {self._tokens.limit} tokens per minute: "
+                "run fewer requests at once, or ask the operator for a higher limit."
+            )
+            raise self._refusal("tokens", message, self._tokens.wait_s(self._promised_tokens)) from None
+        finally:
+            queue.remove(wake)
+            self._wake_next()
+
+    def _wake_next(self) -> None:
+        if queue := self._continuing or self._starting:
+            queue[0].set()
+
+    def _refusal(self, limit: str, message: str, retry_after_s: float | None = None) -> ApiError:
+        self._counters.rate_limited[limit] += 1
+        return ApiError(429, message, "rate_limit_error", code="rate_limit_exceeded", retry_after_s=retry_after_s)
 
     def _headers(self) -> dict[str, str]:
         return self._requests.headers("requests") | self._tokens.headers("tokens")
 
 
-def _rate_limited(message: str, retry_after_s: float | None = None) -> ApiError:
-    return ApiError(429, message, "rate_limit_error", code="rate_limit_exceeded", retry_after_s=retry_after_s)
+class Allowance:
+    """One admitted request's access to its tenant's tokens per minute.
+
+    Attributes:
+        output_tokens: The output that has been charged.
+    """
+
+    def __init__(self, quota: Quota) -> None:
+        self.output_tokens = 0
+        self._quota = quota
+        self._begun = False
+        self._promised_by_choice: dict[int, int] = {}
+        # One choice waits at a time, so that requests take turns and the timeout does not depend on `n`.
+        self._waiting = asyncio.Lock()
+
+    @asynccontextmanager
+    async def slice(self, choice: int, tokens: int, timeout_s: float) -> AsyncIterator[None]:
+        """Wait until a choice may generate up to `tokens` more tokens, and set them aside during the block.
+
+        Raises:
+            ApiError: 429 if no choice of the request gets allowance for `timeout_s`.
+        """
+        quota = self._quota
+        if quota.max_slice_tokens is not None:
+            async with self._waiting:
+                await quota._wait_for_allowance(timeout_s, begun=self._begun)
+        self._begun = True
+        self._promised_by_choice[choice] = tokens
+        quota._promised_tokens += tokens
+        try:
+            yield
+        finally:
+            quota._promised_tokens -= self._promised_by_choice.pop(choice)
+            quota._wake_next()
+
+    def charge(self, choice: int, tokens: int) -> None:
+        """Charge tokens that a choice has generated."""
+        self.output_tokens += tokens
+        self._quota._tokens.charge(tokens)
+        if promised := min(tokens, self._promised_by_choice.get(choice, 0)):
+            self._promised_by_choice[choice] -= promised
+            self._quota._promised_tokens -= promised
 
 
 def _format_duration(seconds: float) -> str:

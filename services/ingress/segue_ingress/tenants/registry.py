@@ -65,6 +65,7 @@ class Tenants:
         self._by_key_digest: dict[str, Tenant] = {}
         # A quota outlives its tenant's keys, so revoking a key and creating another does not reset the usage.
         self._quotas: dict[str, Quota] = defaultdict(lambda: Quota(self.rate_limit_counters, clock))
+        self._tenant_count = 1
         self._applied_text = ""
         self._reported_problem = ""
         if path is not None:
@@ -93,6 +94,10 @@ class Tenants:
 
     def quota(self, tenant: Tenant) -> Quota:
         return self._quotas[tenant.id]
+
+    def are_several(self) -> bool:
+        """Return whether more than one tenant can send requests."""
+        return self._tenant_count > 1
 
     async def run(self) -> None:
         """Reload the keys file periodically until cancelled.
@@ -124,6 +129,7 @@ class Tenants:
     def _apply(self, file: KeysFile) -> None:
         tenants = {name: Tenant(name, salt(name, self._secret)) for name in set(file.keys.values())}
         self._by_key_digest = {digest: tenants[name] for digest, name in file.keys.items()}
+        self._tenant_count = len(tenants)
         for name in tenants:
             self._quotas[name].set_limits(file.limits_of(name))
         log.info("API keys loaded", path=str(self._path), keys=len(file.keys), tenants=len(tenants))

@@ -11,9 +11,9 @@ import pickle
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from contextlib import suppress
-from weakref import WeakValueDictionary
 
 from segue_ingress.errors import bad_request, overloaded, unavailable
+from segue_ingress.sharing import FairQueue
 from segue_ingress.tools import compiler_process
 from segue_ingress.tools.compiler_process import MAX_CPU_S, MAX_GRAMMAR_BYTES, MAX_MEMORY_BYTES
 from segue_ingress.tools.plan import OutputPlan
@@ -27,8 +27,7 @@ class GrammarCompiler:
 
     def __init__(self) -> None:
         self._process: Process | None = None
-        self._lock = asyncio.Lock()
-        self._tenant_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._turns = FairQueue()
 
     async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
         """Return the plan's serialized grammar, or an empty string if it needs none.
@@ -41,10 +40,8 @@ class GrammarCompiler:
         """
         if not plan.needs_grammar:
             return ""
-        # Only one request of each tenant queues for the process, so tenants take turns.
-        tenant_lock = self._tenant_locks.setdefault(tenant_id, asyncio.Lock())
         try:
-            async with asyncio.timeout(_TIMEOUT_S), tenant_lock, self._lock:
+            async with asyncio.timeout(_TIMEOUT_S), self._turns.turn(tenant_id):
                 reply = await self._ask(plan)
         except TimeoutError:
             raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None

@@ -66,6 +66,11 @@ class Progress:
         return self.finish_reason is not None or len(self.delivered) >= self._slice_end
 
     @property
+    def slice_remaining(self) -> int:
+        """The most tokens that the current slice may still deliver."""
+        return self._slice_end - len(self.delivered)
+
+    @property
     def _slice_end(self) -> int:
         return min(self._slice_start + self._slice_tokens, self.request.max_new_tokens)
 

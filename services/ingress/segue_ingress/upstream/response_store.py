@@ -13,6 +13,7 @@ from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue.counters import counter
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, unavailable
+from segue_ingress.sharing import FairQueue
 
 # This exceeds the catalog's S3 timeout, so that the log names the cause of a failure.
 _TIMEOUT_S = 5.0
@@ -35,7 +36,7 @@ class ResponseStoreClient:
     def __init__(self, catalog: grpc.aio.Channel) -> None:
         self.counters = ResponseStoreCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
-        self._reads = asyncio.Semaphore(_CONCURRENT_READS)
+        self._reads = FairQueue(_CONCURRENT_READS)
 
     async def put(self, salt: str, response_id: str, body: bytes) -> bool:
         """Store a response durably. Return False if the operator has disabled storing."""
@@ -50,7 +51,7 @@ class ResponseStoreClient:
         """Return a response, or None if the tenant has none with this id."""
         request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id)
         try:
-            async with asyncio.timeout(_TIMEOUT_S), self._reads:
+            async with asyncio.timeout(_TIMEOUT_S), self._reads.turn(request.owner):
                 result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)
         except TimeoutError:
             raise self._failure("get", f"no answer within {_TIMEOUT_S:g} s") from None

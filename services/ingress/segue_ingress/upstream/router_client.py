@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 
 import grpc
@@ -38,6 +38,8 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
 TokenCallback = Callable[[TokenBatch], Awaitable[bool]]
 """Receives new tokens in order. Returning False stops the generation."""
+SliceGate = Callable[[int], AbstractAsyncContextManager[object]]
+"""Encloses each slice, given its most tokens. Entering may wait, and the slice's deadline starts afterwards."""
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
@@ -125,13 +127,19 @@ class RouterClient:
         self._slice_tokens = slice_tokens
 
     async def generate(
-        self, request: GenerationRequest, on_tokens: TokenCallback, shared_prompt: SharedPrompt | None = None
+        self,
+        request: GenerationRequest,
+        on_tokens: TokenCallback,
+        shared_prompt: SharedPrompt | None = None,
+        *,
+        gate: SliceGate = nullcontext,
+        max_slice_tokens: int | None = None,
     ) -> GenerationResult:
         """Run `request` and pass each token to `on_tokens` exactly once.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
-        router and its worker.
+        router and its worker. `max_slice_tokens` can make this request's slices shorter than the configured ones.
 
         Raises:
             ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
@@ -141,7 +149,8 @@ class RouterClient:
             await shared.computed.wait()  # The first choice's deadline bounds this wait.
             request = _following(request, shared)
         shared.claimed = True
-        progress, spans = Progress(request, self._slice_tokens), _SubmissionSpans()
+        slice_tokens = min(self._slice_tokens, max_slice_tokens or self._slice_tokens)
+        progress, spans = Progress(request, slice_tokens), _SubmissionSpans()
 
         async def on_batch(batch: TokenBatch) -> bool:
             if not shared.computed.is_set():
@@ -153,9 +162,10 @@ class RouterClient:
             return await on_tokens(batch)
 
         try:
-            while await self._run_slice(progress, spans, on_batch):
-                if not progress.next_slice():
-                    break
+            more = True
+            while more:
+                async with gate(progress.slice_remaining):
+                    more = await self._run_slice(progress, spans, on_batch) and progress.next_slice()
         finally:
             shared.computed.set()
         return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
@@ -214,11 +224,21 @@ class RouterClient:
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
         try:
-            return await tunnel.open(message.SerializeToString())
+            return await self._open_route(tunnel, message.SerializeToString())
         except PayloadTooLargeError as error:
             raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
         except (ChannelFullError, TooManyRoutesError) as error:
             raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
+
+    async def _open_route(self, tunnel: Tunnel, payload: bytes) -> Route:
+        """Open a route, waiting briefly for room in the send queue, which one tenant's burst of prompts can fill."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._router_wait_s
+        while loop.time() < deadline:
+            with suppress(ChannelFullError):
+                return await tunnel.open(payload)
+            await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
+        return await tunnel.open(payload)
 
     async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> bool:
         """Read the route until the slice ends (True) or `on_tokens` stops it (False), then close the route."""

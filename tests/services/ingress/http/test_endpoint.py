@@ -13,7 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from segue.tunnel import CloseReason
-from segue_ingress.http import responses
+from segue_ingress.http import connection
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level
@@ -83,7 +83,7 @@ async def flood(call: RouterCall) -> None:
 
 @pytest.mark.slow
 async def test_slow_reader_gets_an_error_event(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responses, "_STALL_TIMEOUT_S", 60)
+    monkeypatch.setattr(connection, "_STALL_TIMEOUT_S", 60)
     async with running(folder, flood) as harness:
         client = raw_request(harness, max_tokens=4_000)
         call = await harness.router.next()
@@ -115,7 +115,7 @@ async def test_stalled_reader_times_out(folder: Path, monkeypatch: pytest.Monkey
             index += len(TOKENS) * 200
             await asyncio.sleep(0.01)
 
-    monkeypatch.setattr(responses, "_STALL_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(connection, "_STALL_TIMEOUT_S", 0.3)
     async with running(folder, send_large_batches) as harness:
         client = raw_request(harness, max_tokens=4_000)
         call = await harness.router.next()

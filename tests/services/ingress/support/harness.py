@@ -66,8 +66,9 @@ class Harness:
         """Wait until the ingress and the routers have released the resources of all requests."""
         api, registry = self.ingress.api, self.ingress.registry
         await eventually(
-            lambda: api.metrics.counters.requests_in_flight == api.memory.reserved_bytes == 0, "requests running"
+            lambda: api.metrics.counters.requests_in_flight == api.memory.reserved == 0, "requests running"
         )
+        assert api.request_slots.reserved == api.choice_slots.reserved == 0
         await registry.wait_idle(TIMEOUT_S)
         assert registry.snapshot().routes == registry.snapshot().permits == 0
         for router in self.routers:

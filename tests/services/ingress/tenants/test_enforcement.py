@@ -79,8 +79,8 @@ async def test_all_apis_and_keys_of_a_tenant_share_its_limits(harness: Harness, 
     for response in await call_each_api("a2"):
         assert (response.status_code, response.headers["retry-after"]) == (429, "15")
         assert response.json()["error"]["type"] == "rate_limit_error"
-    assert await charged(harness) == (4, sum(len(call.prompt) + len(OUTPUT) for call in harness.router.calls))
     assert harness.metric("rate_limited_total", limit="requests") == 4
+    assert await charged(harness) == (4, sum(len(call.prompt) + len(OUTPUT) for call in harness.router.calls))
     assert [response.status_code for response in await call_each_api("b")] == [200] * 4
 
 

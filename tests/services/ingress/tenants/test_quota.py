@@ -24,8 +24,8 @@ class Client:
         """Run a request and return whether it was admitted."""
         self.headers = {}
         try:
-            with self.quota.admit(prompt_tokens, self.headers) as charge_output:
-                charge_output(output_tokens)
+            with self.quota.request_slot(self.headers), self.quota.admit(prompt_tokens, self.headers) as allowance:
+                allowance.charge(0, output_tokens)
         except ApiError as error:
             assert (error.status, error.code) == (429, "rate_limit_exceeded")
             self.headers |= error.headers()
@@ -84,7 +84,7 @@ def test_lowering_a_limit_blocks_for_at_most_a_minute() -> None:
 
 def test_a_new_concurrency_limit_counts_the_running_requests() -> None:
     client = Client()
-    with client.quota.admit(1, {}):
+    with client.quota.request_slot({}):
         client.quota.set_limits(Limits(concurrent_requests=1))
         assert not client.send()
     assert client.send()
