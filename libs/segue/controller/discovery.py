@@ -92,7 +92,6 @@ class Rejection(Enum):
     OTHER_WORKER = "other-worker"
     OLD_EPOCH = "old-epoch"
     OLD_SEQUENCE = "old-sequence"
-    UNKNOWN_VERSION = "unknown-version"
     KNOWN_TUNNEL = "known-tunnel"
 
 
@@ -269,8 +268,6 @@ class WorkerRegistry:
     def _rejection(self, process: tuple[str, int] | None, heartbeat: Heartbeat) -> Rejection | None:
         if process is None:
             return Rejection.UNKNOWN_TUNNEL
-        if heartbeat.version != 1:
-            return Rejection.UNKNOWN_VERSION
         worker, epoch = process
         if heartbeat.worker != worker:
             return Rejection.OTHER_WORKER

@@ -40,3 +40,12 @@ class WireError(ValueError):
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
+
+
+class UnknownFieldError(WireError):
+    """An offer or submission sets a field from a newer release. `request` is its value without that field."""
+
+    def __init__(self, detail: str, request: object) -> None:
+        super().__init__("unknown-field", detail)
+        self.detail = detail
+        self.request = request

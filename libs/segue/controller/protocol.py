@@ -59,6 +59,7 @@ class DeclineReason(IntEnum):
     DUPLICATE = 8
     DEADLINE_PASSED = 9
     PREFIX_GONE = 10
+    UNKNOWN_FIELD = 11
 
 
 class ResultStatus(IntEnum):
@@ -414,7 +415,6 @@ class Heartbeat:
     worker: str
     epoch: int
     sequence: int
-    version: int = 1
     volume_id: str = ""
     draining: bool = False
     load: Load = Load()
@@ -466,6 +466,7 @@ class Submission:
         fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
         last_attempt: The attempt number after which numbering continues.
         sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
+        has_alternative: Whether the ingress can try another router if this one reaches no worker.
     """
 
     request: GenerationRequest
@@ -473,6 +474,7 @@ class Submission:
     fingerprint: str = ""
     last_attempt: int = 0
     sliced: bool = False
+    has_alternative: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -540,7 +542,12 @@ class CompletedDelivery:
 
 @dataclass(frozen=True, slots=True)
 class ErrorDelivery:
-    """The final delivery of a failed request. `message` never contains tenant data."""
+    """The final delivery of a failed request.
+
+    Attributes:
+        message: The cause and its remedy. It never contains tenant data.
+        refused: Only this router cannot serve the request, so the ingress should try another.
+    """
 
     request_id: str
     code: StatusCode
@@ -548,6 +555,7 @@ class ErrorDelivery:
     retry_after_ms: int = 0
     usage: Usage = Usage()
     served: Served = Served()
+    refused: bool = False
 
 
 @dataclass(frozen=True, slots=True)

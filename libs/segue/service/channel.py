@@ -1,4 +1,4 @@
-"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options."""
+"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options and its protocol version."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import cast
 
 import grpc
 
-from segue.service import telemetry
+from segue.service import telemetry, version
 from segue.service.access import Role
 from segue.service.auth.reloading_channel import ReloadingChannel
 from segue.service.transport import Transport
@@ -25,6 +25,7 @@ def open_channel(target: str, transport: Transport, server: Role | None = None) 
         TlsFileError: If the TLS files cannot be used.
     """
     options, interceptors = transport.client_options(), telemetry.client_interceptors()
+    options.append(("grpc.primary_user_agent", version.user_agent()))
     if transport.tls is None:
         return grpc.aio.insecure_channel(target, options=options, interceptors=interceptors)
     if server is None:

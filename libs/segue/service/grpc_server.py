@@ -1,4 +1,4 @@
-"""A grpc.aio server with health checks, reflection, error translation, mutual TLS and authorization.
+"""A grpc.aio server with health checks, reflection, error translation, mutual TLS, authorization and a version check.
 
 grpc.health.v1 reports the same status for the whole server ("") and for each service name. The status is NOT_SERVING
 until `set_serving(True)`, and permanently NOT_SERVING after `begin_shutdown`.
@@ -20,6 +20,7 @@ from segue.service.auth.interceptor import AccessInterceptor
 from segue.service.errors import StartError
 from segue.service.interceptors import ErrorInterceptor
 from segue.service.transport import Transport
+from segue.service.version import VersionInterceptor
 
 _STATUS = health_pb2.HealthCheckResponse
 
@@ -90,6 +91,7 @@ class GrpcServer:
         interceptors = [*telemetry.server_interceptors(), ErrorInterceptor()]
         if transport.cert_file:
             interceptors.append(self.access)
+        interceptors.append(VersionInterceptor())
         self._server = grpc.aio.server(interceptors=interceptors, options=transport.server_options())
         self._health = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)

@@ -29,6 +29,7 @@ _EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 # The signature of a generated `add_<Name>Servicer_to_server(servicer, server)`.
 Register = Callable[[Any, Any], None]
 Attach = Callable[[Carrier, Context], Awaitable[None]]
+CheckServer = Callable[[Call, str], Awaitable[None]]
 
 _ABORTS = {
     CloseReason.CORRUPT: grpc.StatusCode.DATA_LOSS,
@@ -80,8 +81,9 @@ class ClientCarrier:
 
     cancel_discards_writes: ClassVar[bool] = True
 
-    def __init__(self, call: Call, peer: str) -> None:
+    def __init__(self, call: Call, peer: str, check_server: CheckServer | None = None) -> None:
         self._call = call
+        self._check_server = check_server
         self._peer = peer
         self._next_read: _EagerCall[Any] | None = None
 
@@ -96,6 +98,9 @@ class ClientCarrier:
         try:
             data = await (pending.result() if pending is not None else self._call.read())
             if data is not _EOF:
+                if self._check_server is not None:
+                    await self._check_server(self._call, self._peer)
+                    self._check_server = None
                 # Read ahead, so that gRPC fetches the next message while this one is processed.
                 self._next_read = _EagerCall(self._call.read())
         except grpc.aio.AioRpcError as error:
@@ -180,14 +185,16 @@ def dial(
     *,
     method: str = "Attach",
     metadata: Sequence[tuple[str, str]] = (),
+    check_server: CheckServer | None = None,
 ) -> ClientCarrier:
     """Start an Attach call on `service`, a full name such as "segue.v1.Worker".
 
     Connection errors are raised by the carrier's first read. `target` is only used as `Carrier.peer`. The caller
-    remains responsible for closing the channel.
+    remains responsible for closing the channel. `check_server` receives the call and `target` before the first message
+    is returned, and refuses the server by raising `AioRpcError`.
     """
     raw: Any = channel.stream_stream(f"/{service}/{method}", request_serializer=None, response_deserializer=None)
-    return ClientCarrier(raw(metadata=tuple(metadata) or None), target)
+    return ClientCarrier(raw(metadata=tuple(metadata) or None), target, check_server)
 
 
 def with_attach(register: Register, service: str, attach: Attach, *, method: str = "Attach") -> Register:

@@ -1,10 +1,13 @@
-"""Handle requests for a model that no connected worker serves, according to the pool's `no_coverage` policy.
+"""Handle requests for a model that has no ready worker at this router.
+
+If the ingress has another router to try, the request goes back to it. Otherwise the `no_coverage` policy applies:
 
 - `hold`: queue the request. Refuse it after `no_coverage_wait_s`, or at once if `MAX_HELD` requests are waiting.
 - `fail`: refuse it at once.
 - `direct`: offer it to workers in the endpoint map over a direct gRPC call. If there are none, hold it.
 
-A stream that has already delivered tokens is never refused here. It waits for a worker until its deadline.
+A stream that has already delivered tokens needs the model variant that began it. It waits until its deadline, unless
+other weights have taken over (see `_stream_wait_s`).
 
 The same policy applies to an offer whose worker has just lost its tunnels. It waits for a tunnel until the offer
 times out, is dropped at once, or uses a direct call.
@@ -13,18 +16,25 @@ times out, is dropped at once, or uses a direct call.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+from cachetools import LRUCache
 
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.protocol import Candidate, RankedCandidate, Tier
 from segue.controller.router.effects import PlanRequested
+from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from segue.pool.model import WorkerTarget
 from segue.pool.policy import NoCoverage
 from segue.pool.pool import TunnelPool
 
 MAX_HELD = 1024
+REPLACED_WAIT_S = 5.0
+"""How long a stream waits for weights that seem replaced. This bridges a short gap in the endpoint map."""
+_VARIANTS_REMEMBERED = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +48,7 @@ class NoCoverageHandler:
 
     Args:
         pool: The tunnel pool, whose policy an operator can change at runtime.
+        fleet: The live workers.
         endpoints: Returns the endpoints that may be called directly.
         replan_waiting: Makes the router plan its queued requests again.
         is_active: Returns whether a request id is still in progress.
@@ -46,43 +57,60 @@ class NoCoverageHandler:
     def __init__(
         self,
         pool: TunnelPool,
+        fleet: Fleet,
         endpoints: Callable[[], Sequence[Endpoint]],
         replan_waiting: Callable[[], None],
         is_active: Callable[[str], bool],
     ) -> None:
         self.refused = 0
         self._pool = pool
+        self._fleet = fleet
         self._endpoints = endpoints
         self._replan_waiting = replan_waiting
         self._is_active = is_active
         self._waits: dict[str, _Wait] = {}
+        self._listed: Sequence[Endpoint] = ()
+        self._newest_epochs: LRUCache[str, int] = LRUCache(_VARIANTS_REMEMBERED)  # By fingerprint.
 
     def __len__(self) -> int:
         """Return the number of held requests."""
         return len(self._waits)
 
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
+        """Record the catalog's endpoint map."""
+        self._listed = endpoints
+        for endpoint in endpoints:
+            for fingerprint in endpoint.models:
+                self._newest_epochs[fingerprint] = max(endpoint.epoch, self._newest_epochs.get(fingerprint, 0))
+
     def apply(self, effect: PlanRequested, plan: Plan, fingerprints: Sequence[str]) -> Plan:
-        """Return `plan`, a refusal or a plan of direct calls. `fingerprints` are the acceptable model variants."""
+        """Return `plan`, a refusal or a plan of direct calls. `fingerprints` are the variants of the model name."""
         previous = self._waits.pop(effect.request_id, None)
         if previous is not None:
             previous.timer.cancel()
         if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
             return plan
         policy = self._pool.policy
-        if policy.no_coverage is NoCoverage.DIRECT and (ranked := self._direct_candidates(effect, fingerprints)):
+        pinned = effect.fingerprint  # Only a stream that has delivered tokens is pinned to a variant.
+        acceptable = (pinned,) if pinned else fingerprints
+        if policy.no_coverage is NoCoverage.DIRECT and (ranked := self._direct_candidates(effect, acceptable)):
             return Plan(ranked)
-        if effect.fingerprint:  # Only a stream that has delivered tokens is pinned to a variant.
-            return plan
-        if policy.no_coverage is NoCoverage.FAIL or (previous is None and len(self._waits) >= MAX_HELD):
+        if effect.has_alternative:
+            return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, plan.obstacle.detail))
+        if not pinned and (
+            policy.no_coverage is NoCoverage.FAIL or (previous is None and len(self._waits) >= MAX_HELD)
+        ):
             return self._refuse(waited_s=0.0)
 
         loop = asyncio.get_running_loop()
         started_s = loop.time() if previous is None else previous.started_s
-        remaining_s = started_s + policy.no_coverage_wait_s - loop.time()
+        wait_s = self._stream_wait_s(pinned, fingerprints) if pinned else policy.no_coverage_wait_s
+        remaining_s = started_s + wait_s - loop.time()
         if remaining_s <= 0:
-            return self._refuse(policy.no_coverage_wait_s)
-        timer = loop.call_later(remaining_s, self._on_timeout, effect.request_id)
-        self._waits[effect.request_id] = _Wait(started_s, timer)
+            return _replaced(effect.request.model) if pinned else self._refuse(wait_s)
+        # A stream's limit depends on other workers, so it is checked again from time to time.
+        delay_s = min(remaining_s, REPLACED_WAIT_S) if pinned else remaining_s
+        self._waits[effect.request_id] = _Wait(started_s, loop.call_later(delay_s, self._on_timeout, effect.request_id))
         return plan
 
     def action_for_offer(self, target: WorkerTarget) -> NoCoverage:
@@ -94,6 +122,24 @@ class NoCoverageHandler:
         """Plan the held requests again after the policy or the endpoint map has changed."""
         if self._waits:
             self._replan_waiting()
+
+    def _stream_wait_s(self, pinned: str, fingerprints: Sequence[str]) -> float:
+        """Return how long a stream may wait for the variant `pinned`, given the variants of its model name.
+
+        Nothing announces whether a stopped worker will return, but a rollout, also a rollback, starts its workers later
+        than those it replaces. An epoch is the Unix time at which a worker registered.
+        """
+        staying = [endpoint for endpoint in self._listed if not self._is_draining(endpoint)]
+        if any(pinned in endpoint.models for endpoint in staying):
+            return math.inf
+        others = [endpoint.epoch for endpoint in staying if set(endpoint.models).intersection(fingerprints)]
+        if pinned not in fingerprints or max(others, default=0) > self._newest_epochs.get(pinned, 0):
+            return REPLACED_WAIT_S
+        return self._pool.policy.no_coverage_wait_s if others else math.inf
+
+    def _is_draining(self, endpoint: Endpoint) -> bool:
+        view = self._fleet.view(endpoint.worker)
+        return view is not None and view.heartbeat.draining and view.heartbeat.epoch == endpoint.epoch
 
     def _on_timeout(self, request_id: str) -> None:
         if self._is_active(request_id):
@@ -113,7 +159,7 @@ class NoCoverageHandler:
             (endpoint.worker, fingerprint): endpoint.epoch
             for fingerprint in fingerprints
             for endpoint in self._endpoints()
-            if fingerprint in endpoint.models
+            if fingerprint in endpoint.models and not self._is_draining(endpoint)
         }
         candidates = [
             Candidate(worker, epoch, fingerprint, Tier.NONE, compute_tokens=len(effect.request.tokens))
@@ -121,3 +167,8 @@ class NoCoverageHandler:
         ]
         candidates.sort(key=lambda candidate: (candidate.worker in effect.avoid, candidate.worker))
         return tuple(map(RankedCandidate, candidates))
+
+
+def _replaced(model: str) -> Plan:
+    detail = f"the weights of model {model!r} that began this answer have been replaced; send the request again"
+    return Plan(obstacle=Obstacle(ObstacleKind.REPLACED, detail))

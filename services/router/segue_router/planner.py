@@ -1,7 +1,7 @@
 """The I/O around routing: resolve the model name, look up the prompt's chunks, then call `plan_request`.
 
 Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
-based on cached entries. The exception is a model name that has never been resolved: that request waits for the catalog.
+based on cached entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
@@ -46,6 +47,7 @@ class Planner:
 
     def __init__(
         self,
+        endpoints: EndpointMap,
         models: ModelResolver,
         lookups: ChunkLookup,
         fleet: Fleet,
@@ -56,6 +58,7 @@ class Planner:
         lookup_budget_s: float,
         no_coverage: NoCoverageHandler,
     ) -> None:
+        self._endpoints = endpoints
         self._models = models
         self._lookups = lookups
         self._fleet = fleet
@@ -96,15 +99,22 @@ class Planner:
 
     async def _make_plan(self, effect: PlanRequested) -> Plan:
         request = effect.request
+        if not self._endpoints.received:
+            return Plan(
+                obstacle=Obstacle(ObstacleKind.REFUSED, "the router has not reached the catalog since it started")
+            )
         try:
-            models = await self._models.resolve(request.model)
+            models = listed = await self._models.resolve(request.model)
         except ModelUnresolvedError as error:
-            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, str(error)))
+            return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, str(error)))
+        fingerprints = [model.fingerprint for model in listed]
         if effect.fingerprint:
-            models = self._pinned_variant(models, effect.fingerprint)
+            models = self._pinned_variant(listed, effect.fingerprint)
             if not models:
                 detail = f"the variant of model {request.model!r} that began this stream is no longer known"
-                return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
+                return self._no_coverage.apply(
+                    effect, Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail)), fingerprints
+                )
 
         variants = _hash_prompt(models, request)
         plan = self._plan_without_lookup(variants, effect)
@@ -112,7 +122,7 @@ class Planner:
             variants, revision = await self._look_up_chunks(variants, effect)
             plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
             plan = replace(plan, revision=revision)
-        return self._no_coverage.apply(effect, plan, [variant.model.fingerprint for variant in variants])
+        return self._no_coverage.apply(effect, plan, fingerprints)
 
     async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:
         """Return the variants with their catalog entries, and the catalog's revision if it was asked."""

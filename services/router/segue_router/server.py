@@ -23,6 +23,7 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
+from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
@@ -53,6 +54,7 @@ from segue_router.workers.monitor import WorkerMonitor
 
 SERVICE = "segue.v1.Router"
 
+_FIRST_MAP_TIMEOUT_S = 2.0
 _POOL_START_TIMEOUT_S = 3.0
 _HANDOVER_MARGIN_S = 1.0  # The end of the shutdown grace period is reserved for closing tunnels cleanly.
 _DECISION_FLUSH_TIMEOUT_S = 2.0
@@ -95,7 +97,7 @@ class Router:
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
         self.uncovered = NoCoverageHandler(
-            self.workers.pool, self._undrained_endpoints, self._replan_waiting, self._is_active
+            self.workers.pool, fleet, self._undrained_endpoints, self._replan_waiting, self._is_active
         )
         self.assignments = Assignments(
             codec,
@@ -112,7 +114,16 @@ class Router:
         # Planning and decision records.
         lookup_budget_s = settings.lookup_budget_ms / 1_000
         planner = Planner(
-            self.models, self.lookups, fleet, feed, spawn, self.spans, self.metrics, lookup_budget_s, self.uncovered
+            self.endpoints,
+            self.models,
+            self.lookups,
+            fleet,
+            feed,
+            spawn,
+            self.spans,
+            self.metrics,
+            lookup_budget_s,
+            self.uncovered,
         )
         self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
         self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
@@ -159,6 +170,9 @@ class Router:
         service.spawn(self.models.run(), "model refresh")
         service.spawn(self.monitor.run(), "heartbeat timeouts")
         service.spawn(self.decision_writer.run(), "decision records")
+        # Requests are refused until the first map arrives, so give a healthy catalog time to send it.
+        with suppress(StartError):
+            await self.endpoints.wait_first(_FIRST_MAP_TIMEOUT_S)
         await service.start()
         await self.endpoints.wait_first(self._settings.startup_wait_s)
         if self.endpoints.endpoints:
@@ -191,6 +205,7 @@ class Router:
 
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
         self.monitor.set_endpoints(endpoints)
+        self.uncovered.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
         self.models.request_refresh()  # A new worker may have registered a new model variant.
         self.uncovered.reevaluate()

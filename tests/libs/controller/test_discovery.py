@@ -61,7 +61,6 @@ def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
         (1, heartbeat(6, 2), Rejection.OLD_EPOCH),
         (1, heartbeat(5, 3), Rejection.OLD_SEQUENCE),
         (1, heartbeat(4, 3), Rejection.OLD_SEQUENCE),
-        (1, heartbeat(6, 3, version=2), Rejection.UNKNOWN_VERSION),
     ):
         before = registry.rejected[reason]
         assert registry.heartbeat_received(tunnel, value, 2) == []

@@ -117,7 +117,6 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
         control("replayed heartbeat", heartbeat(sequence=rng.randint(1, worker._sequence)), "heartbeat/old-sequence"),
         control("old epoch's heartbeat", heartbeat(epoch=rng.randrange(EPOCH)), "heartbeat/old-epoch"),
         control("another worker's heartbeat", heartbeat(worker="other"), "heartbeat/other-worker"),
-        control("future heartbeat", heartbeat(version=rng.randrange(2, 1_000)), "heartbeat/unknown-version"),
     ]
 
 

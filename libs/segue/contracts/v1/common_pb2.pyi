@@ -37,6 +37,7 @@ class DeclineReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DECLINE_REASON_DUPLICATE: _ClassVar[DeclineReason]
     DECLINE_REASON_DEADLINE_PASSED: _ClassVar[DeclineReason]
     DECLINE_REASON_PREFIX_GONE: _ClassVar[DeclineReason]
+    DECLINE_REASON_UNKNOWN_FIELD: _ClassVar[DeclineReason]
 
 class ResultStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -67,6 +68,7 @@ DECLINE_REASON_DRAINING: DeclineReason
 DECLINE_REASON_DUPLICATE: DeclineReason
 DECLINE_REASON_DEADLINE_PASSED: DeclineReason
 DECLINE_REASON_PREFIX_GONE: DeclineReason
+DECLINE_REASON_UNKNOWN_FIELD: DeclineReason
 RESULT_STATUS_UNSPECIFIED: ResultStatus
 RESULT_STATUS_COMPLETED: ResultStatus
 RESULT_STATUS_CANCELLED: ResultStatus

@@ -22,18 +22,20 @@ class AttachMessage(_message.Message):
     def __init__(self, submit: _Optional[_Union[GenerateRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelRequest, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ...) -> None: ...
 
 class GenerateRequest(_message.Message):
-    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced")
+    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "has_alternative")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     SLICED_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALTERNATIVE_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     delivered: int
     fingerprint: str
     last_attempt: int
     sliced: bool
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ...) -> None: ...
+    has_alternative: bool
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., has_alternative: _Optional[bool] = ...) -> None: ...
 
 class CancelRequest(_message.Message):
     __slots__ = ("request_id",)
@@ -128,18 +130,20 @@ class CompletedDelivery(_message.Message):
     def __init__(self, finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class ErrorDelivery(_message.Message):
-    __slots__ = ("code", "message", "retry_after_ms", "usage", "served")
+    __slots__ = ("code", "message", "retry_after_ms", "usage", "served", "refused")
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
     code: int
     message: str
     retry_after_ms: int
     usage: _common_pb2.Usage
     served: Served
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    refused: bool
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ..., refused: _Optional[bool] = ...) -> None: ...
 
 class CancelledDelivery(_message.Message):
     __slots__ = ("usage", "served")

@@ -103,6 +103,7 @@ class PlanRequested:
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         held: The prefix that the request waited for, if any.
+        has_alternative: The ingress can try another router, so the request should not wait for a worker here.
     """
 
     request_id: str
@@ -113,6 +114,7 @@ class PlanRequested:
     query_catalog: bool
     skip_fast_path: bool = False
     held: HeldPrefix | None = None
+    has_alternative: bool = False
 
 
 @dataclass(frozen=True, slots=True)

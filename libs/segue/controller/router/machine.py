@@ -312,6 +312,7 @@ class RouterMachine:
             prompt_hash=prompt,
             delivered_elsewhere=delivered_elsewhere,
             fingerprint=event.submission.fingerprint,
+            has_alternative=event.submission.has_alternative,
             sliced=event.submission.sliced,
             attempt_number=event.submission.last_attempt,
         )
@@ -349,7 +350,8 @@ class RouterMachine:
         code = _fatal_status(state, plan.obstacle.kind)
         if code is not None:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
-                self._fail(state, code, plan.obstacle.detail)
+                error = self._error(state.request.request_id, code, plan.obstacle.detail, state)
+                self._end_request(state, replace(error, refused=plan.obstacle.kind is ObstacleKind.REFUSED))
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
             self._enqueue(state)
 
@@ -375,13 +377,16 @@ class RouterMachine:
         stale_again = stale_prefix and any(record.decline is reply.reason for record in state.records)
         # A previous router used the same attempt number on this worker. Retry there with the next number.
         duplicate = reply.reason is DeclineReason.DUPLICATE
+        # In a rollout, any number of workers may be too old. Each then ranks last, and only its second decline counts.
+        too_old = reply.reason is DeclineReason.UNKNOWN_FIELD
+        first_too_old = too_old and _active_attempt(state).candidate.worker not in state.avoid
         choice = _active_attempt(state).choice
         self._end_attempt(
             state,
             Outcome.DECLINED,
             f"declined {reply.reason.name}{': ' + reply.detail if reply.detail else ''}",
             decline=reply.reason,
-            count_failure=not (out_of_capacity or stale_again),
+            count_failure=not (out_of_capacity or stale_again or first_too_old),
             out_of_capacity=out_of_capacity,
             drop_worker=not (stale_prefix or duplicate),
             avoid=not (stale_prefix or duplicate),
@@ -662,7 +667,9 @@ class RouterMachine:
             effect = PlanRequested(
                 request.request_id, state.plan_id, request, state.fingerprint, state.avoid, query_catalog
             )
-            self._effects.append(replace(effect, skip_fast_path=skip_fast_path, held=held))
+            self._effects.append(
+                replace(effect, skip_fast_path=skip_fast_path, held=held, has_alternative=state.has_alternative)
+            )
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
@@ -953,6 +960,8 @@ def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | N
     """Return the status with which a request fails when it has no candidate, or None if it should wait."""
     if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.generated:
         return StatusCode.OUT_OF_RANGE
+    if obstacle in (ObstacleKind.REFUSED, ObstacleKind.REPLACED):
+        return obstacle.code
     # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
     return None if state.delivered else obstacle.code
 

@@ -85,6 +85,7 @@ class RequestState:
     delivered_elsewhere: int  # Output tokens at the end of `request.tokens` from earlier submissions.
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
     sliced: bool = False  # Whether the submission is one slice of a longer output.
+    has_alternative: bool = False  # Whether the ingress can try another router.
     phase: Phase = Phase.PLANNING
     generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0

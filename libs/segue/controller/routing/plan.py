@@ -14,10 +14,11 @@ class ObstacleKind(Enum):
 
     UNKNOWN_MODEL = "unknown-model"
     TOO_LONG = "too-long"
-    NO_WORKER = "no-worker"
+    NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
     NO_COVERAGE = "no-coverage"  # Like NO_WORKER, but the pool's policy forbids waiting any longer.
     NO_CAPACITY = "no-capacity"
-    CATALOG_UNAVAILABLE = "catalog-unavailable"
+    REFUSED = "refused"  # This router cannot serve the request, but another one may.
+    REPLACED = "replaced"  # The model variant that began the stream will not return.
 
     @property
     def code(self) -> StatusCode | None:
@@ -29,6 +30,8 @@ _FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
     ObstacleKind.TOO_LONG: StatusCode.INVALID_ARGUMENT,
     ObstacleKind.NO_COVERAGE: StatusCode.UNAVAILABLE,
+    ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
+    ObstacleKind.REPLACED: StatusCode.UNAVAILABLE,
 }
 
 

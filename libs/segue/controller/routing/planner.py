@@ -170,7 +170,7 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
         detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
     workers = rejected.total()
-    if not workers:
+    if workers == rejected["draining"]:
         return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
     if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
         detail = f"{tokens} tokens (prompt plus output) exceed what any of {workers} workers can hold: shorten either"

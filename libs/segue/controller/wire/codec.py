@@ -1,7 +1,8 @@
 """Encodes and decodes the payloads of tunnels: router to worker (`TunnelCodec`) and ingress to router (`AttachCodec`).
 
 Invalid bytes raise `WireError`. A message of an unknown type decodes to `UnknownMessage` instead, so that different
-versions can share a tunnel during a rollout.
+versions can share a tunnel during a rollout. An offer or submission with an unknown field raises
+`UnknownFieldError`, because running it without that field could give the wrong text.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from google.protobuf.message import DecodeError, Message
 
 from segue.contracts.v1 import router_pb2, worker_pb2
 from segue.controller import protocol
-from segue.controller.errors import LocalOnlyError, WireError
+from segue.controller.errors import LocalOnlyError, UnknownFieldError, WireError
 from segue.controller.protocol import AttachValue, Delivery, TunnelValue
-from segue.controller.wire.convert import fill_proto, from_proto
+from segue.controller.wire.convert import fill_proto, from_proto, unknown_field
 
 # The name of each type's field in the envelope's oneof.
 _TUNNEL_FIELDS: dict[type, str] = {
@@ -106,6 +107,8 @@ class TunnelCodec:
                 raise WireError("other-request", body.assignment.request_id)
             if not 1 <= body.request.output_start <= len(body.request.tokens):
                 raise WireError("output-start", str(body.request.output_start))
+            if unknown := unknown_field(message):
+                raise UnknownFieldError(unknown, body)
         if name == "heartbeat" and not body.worker:
             raise WireError("no-worker", name)
         return cast(TunnelValue, body)
@@ -146,7 +149,10 @@ class AttachCodec:
             case "submit":
                 if not message.submit.request.request_id:
                     raise WireError("no-request-id")
-                return from_proto(protocol.Submission, message.submit)
+                submission = from_proto(protocol.Submission, message.submit)
+                if unknown := unknown_field(message):
+                    raise UnknownFieldError(unknown, submission)
+                return submission
             case "cancel":
                 return from_proto(protocol.CancelRequest, message.cancel)
             case "delivery":

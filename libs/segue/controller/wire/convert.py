@@ -4,7 +4,7 @@ A dataclass and its message have the same field names, so one loop over the fiel
 exists on only one side fails at import.
 
 Encoding is strict: each value must have exactly its declared type, which keeps process-local objects off the wire.
-Decoding tolerates enum numbers from newer versions.
+Decoding tolerates enum numbers and drops fields from newer versions, so check a request with `unknown_field` first.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any, Literal, TypeVar
 
 from google.protobuf.message import Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from segue.contracts.v1 import chunks_pb2, common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller import catalog_facts, protocol
@@ -109,6 +110,24 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
         else:
             values[name] = tuple(sorted(value.items()))
     return kind(**values)
+
+
+def unknown_field(message: Message) -> str:
+    """Describe the first field of a request, at any depth, that this release does not know. Return "" if none is set.
+
+    The cost does not depend on the prompt's length. An offer's chain is skipped: it grows with the prompt, and affects
+    only the speed.
+    """
+    if unknown := UnknownFieldSet(message):
+        return f"this release does not know field {unknown[0].field_number} of {message.DESCRIPTOR.name}"
+    for field, value in message.ListFields():
+        kind = field.message_type
+        if kind is None or kind is chunks_pb2.ChunkEntry.DESCRIPTOR or kind.GetOptions().map_entry:
+            continue
+        for item in (value,) if isinstance(value, Message) else value:
+            if found := unknown_field(item):
+                return found
+    return ""
 
 
 @lru_cache(maxsize=256)

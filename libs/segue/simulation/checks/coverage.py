@@ -54,7 +54,8 @@ def coverage_targets() -> list[str]:
     """Return the names of all counters that a long fuzzing run must reach."""
     names = [f"router transition/{phase}, {trigger}" for phase, trigger in router.TABLE]
     names += [f"worker transition/{phase}, {trigger}" for phase, trigger in worker.TABLE]
-    names += [f"decline/{reason.name}" for reason in DeclineReason if reason is not DeclineReason.UNSPECIFIED]
+    unsent = (DeclineReason.UNSPECIFIED, DeclineReason.UNKNOWN_FIELD)  # All simulated nodes run one release.
+    names += [f"decline/{reason.name}" for reason in DeclineReason if reason not in unsent]
     names += [f"discovery rejection/{rejection.value}" for rejection in Rejection]
     names += [f"router fence/{fence.value}" for fence in RouterFence]
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]

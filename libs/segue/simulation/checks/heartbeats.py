@@ -20,7 +20,7 @@ class HeartbeatChecker:
     def check(self, worker: str, heartbeat: Heartbeat, effects: list[DiscoveryEffect]) -> None:
         """Check the registry's `effects` for a heartbeat that arrived on a tunnel to `worker`."""
         position, newest = (heartbeat.epoch, heartbeat.sequence), self._newest[worker]
-        if heartbeat.version == 1 and heartbeat.worker == worker and position > newest:
+        if heartbeat.worker == worker and position > newest:
             if not any(isinstance(effect, HeartbeatAccepted) for effect in effects):
                 raise Invariant.HEARTBEAT_ORDER.violated(f"{worker}: heartbeat {position} after {newest} was rejected")
             self._newest[worker] = position

@@ -109,10 +109,10 @@ def _bad_plan(router: RouterNode, selector: int) -> bool:
 
 
 def _bad_heartbeat(router: RouterNode, selector: int) -> bool:
-    """Send a heartbeat from the wrong worker, of an unknown version, or from an old epoch."""
+    """Send a heartbeat from the wrong worker or from an old epoch."""
     tunnel = next(iter(router.tunnels.values()))
     heartbeat = Heartbeat(tunnel.worker.name, epoch=UNUSED_ID, sequence=UNUSED_ID, snapshot=True)
-    choices = [replace(heartbeat, worker="unknown"), replace(heartbeat, version=2), replace(heartbeat, epoch=0)]
+    choices = [replace(heartbeat, worker="unknown"), replace(heartbeat, epoch=0)]
     router.handle_message(tunnel, choices[selector % len(choices)])
     return True
 

@@ -59,7 +59,8 @@ class Planner:
         catalog_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
         self._model_resolved = self._model_resolved or catalog_available
         if not self._model_resolved:
-            return Plan(obstacle=Obstacle(ObstacleKind.CATALOG_UNAVAILABLE, "no catalog has answered yet"))
+            # A real router refuses, and its ingress tries again. Waiting here stands in for that.
+            return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "no catalog has answered yet"))
         if request.model != workload.MODEL_NAME:
             return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
         fast_path = effect.query_catalog and self._can_skip_lookup(effect)

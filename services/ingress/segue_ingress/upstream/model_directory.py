@@ -15,6 +15,7 @@ from segue.contracts.v1.registration_pb2 import ListModelsRequest, ListModelsRes
 from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.version import checked_response
 from segue_ingress.errors import model_not_found
 from segue_ingress.text.tokenizer import ModelTokenizer
 
@@ -104,7 +105,8 @@ class ModelDirectory:
     async def _refresh(self) -> bool:
         """Fetch the model list and return whether the call succeeded."""
         try:
-            response: ListModelsResponse = await self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
+            call = self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
+            response: ListModelsResponse = await checked_response(call, "catalog")
         except grpc.aio.AioRpcError as error:
             log.debug("catalog unavailable", code=error.code().name, detail=error.details())
             return False

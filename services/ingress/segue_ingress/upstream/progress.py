@@ -138,9 +138,13 @@ class Progress:
             self.usage.generated_tokens = usage.generated_tokens
 
     def router_lost(self) -> None:
-        """Prepare for deliveries from the next router, which repeats this slice's attempt numbers."""
+        """Count a failover, and prepare for deliveries from the next router."""
         if self.finish_reason is None:
             self.routers_used += 1
+        self.router_refused()
+
+    def router_refused(self) -> None:
+        """Prepare for deliveries from the next router, which repeats this slice's attempt numbers."""
         self._usage_is_final = bool(self.delivered)
         if self.attempts:
             self._attempt_offset = self.attempts[-1].attempt - self._last_attempt

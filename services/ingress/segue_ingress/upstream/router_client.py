@@ -2,6 +2,7 @@
 
 Each request is one route on a tunnel to a router. If the route or tunnel breaks, the
 request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
+A router that cannot serve a request refuses it, and the next one is tried (see `_Refusals`).
 Every submission has a `generate` span, which links to the span of the submission before it.
 """
 
@@ -45,6 +46,7 @@ SliceGate = Callable[[int], AbstractAsyncContextManager[object]]
 _DEADLINE_SLACK_S = 0.5
 _MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
+_REFUSED_RETRY_RANGE_S = (0.5, 1.5)
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 log = get_logger(__name__)
@@ -88,6 +90,22 @@ class _RouterLostError(Exception):
 
 class _RouterFullError(Exception):
     """The router or its tunnel has no capacity for another request."""
+
+
+class _RouterRefusedError(Exception):
+    """This router cannot serve the request, but another one may."""
+
+
+@dataclass
+class _Refusals:
+    """The routers that have refused one slice.
+
+    The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the model.
+    If none reaches one, the second round finds a router that holds the request until a worker is ready.
+    """
+
+    tunnels: set[Tunnel] = field(default_factory=set)
+    second_round: bool = False
 
 
 class _SliceTooLongError(Exception):
@@ -187,18 +205,20 @@ class RouterClient:
     ) -> bool:
         tunnel: Tunnel | None = None
         lost_router = False
+        refusals, refused_for_s = _Refusals(), 0.0
         while not progress.slice_finished:
             if (losses := progress.routers_used - 1) > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
-                tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel)
+                tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel, refused=refusals.tunnels)
             except NoRouterError as error:
                 raise errors.unavailable(f"No router is connected: {error}.") from None
             if lost_router:
                 self.counters.resubmissions += 1
+            has_alternative = not refusals.second_round and self._tunnels.has_other({tunnel})
             try:
                 with spans.submitting(progress):
-                    route = await self._submit(tunnel, progress, deadline)
+                    route = await self._submit(tunnel, progress, deadline, has_alternative=has_alternative)
                     return await self._receive_deliveries(route, progress, on_tokens)
             except _SliceTooLongError:
                 continue
@@ -211,6 +231,21 @@ class RouterClient:
                 )
                 progress.router_lost()
                 lost_router = True
+            except _RouterRefusedError as error:
+                log.debug("router refused a request", router=tunnel.peer, reason=str(error))
+                progress.router_refused()
+                refusals.tunnels.add(tunnel)
+                if self._tunnels.has_other(refusals.tunnels):
+                    continue
+                refusals = _Refusals(second_round=has_alternative)
+                if refusals.second_round:
+                    continue
+                # A stream that has begun waits for a usable router as long as it would for a connected one.
+                if not progress.delivered or refused_for_s >= self._router_wait_s:
+                    raise errors.unavailable(f"No router can serve the request: {error}.") from None
+                delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
+                refused_for_s += delay_s
+                await asyncio.sleep(delay_s)
             except _RouterFullError as error:
                 if not progress.delivered:
                     raise errors.overloaded(str(error), 1.0) from None
@@ -218,9 +253,10 @@ class RouterClient:
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
         return True
 
-    async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float) -> Route:
+    async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
         remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
         message = AttachMessage(submit=progress.submission(remaining_ms))
+        message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
         try:
@@ -258,6 +294,8 @@ class RouterClient:
                         return True
                     case "error":
                         ended_at_router = True
+                        if delivery.error.refused:
+                            raise _RouterRefusedError(delivery.error.message)
                         too_long = _STATUS_CODES.get(delivery.error.code) is grpc.StatusCode.OUT_OF_RANGE
                         if too_long and progress.shorten_slices():
                             raise _SliceTooLongError

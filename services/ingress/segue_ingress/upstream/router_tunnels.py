@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -21,6 +21,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
+from segue.service.version import check_server
 from segue.silence import silence_timeout
 from segue.tunnel import Handlers, Registry, Side, Tunnel, TunnelClosedError
 from segue.tunnel.grpc_carrier import dial
@@ -83,8 +84,14 @@ class RouterTunnels:
         """Wait until a tunnel connects or disconnects."""
         await self._changed.wait()
 
-    async def pick(self, timeout_s: float, avoid: Tunnel | None = None) -> Tunnel:
-        """Return the next tunnel in round-robin order. `avoid` is returned only if there is no other.
+    def has_other(self, tunnels: Collection[Tunnel]) -> bool:
+        """Return whether a router is connected through a tunnel that is not in `tunnels`."""
+        return any(tunnel.closed is None and tunnel not in tunnels for tunnel in self._up)
+
+    async def pick(self, timeout_s: float, avoid: Tunnel | None = None, refused: Collection[Tunnel] = ()) -> Tunnel:
+        """Return the next tunnel in round-robin order.
+
+        `avoid` is returned only if all others are in `refused`, and one of those only if there is no other.
 
         Raises:
             NoRouterError: If no router is connected within `timeout_s`.
@@ -96,6 +103,7 @@ class RouterTunnels:
         live = [tunnel for tunnel in self._up if tunnel.closed is None]
         if not live:
             raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
+        live = [tunnel for tunnel in live if tunnel not in refused] or live
         preferred = [tunnel for tunnel in live if tunnel is not avoid] or live
         # Use a degraded tunnel only if there is no healthy one.
         preferred = [tunnel for tunnel in preferred if not tunnel.health.reasons] or preferred
@@ -136,7 +144,8 @@ class RouterTunnels:
     async def _run_tunnel(self, address: str) -> None:
         """Dial one tunnel and run it until it closes."""
         channel = open_channel(address, self._transport, Role.ROUTER)
-        tunnel = Tunnel(dial(channel, address, SERVICE), self._registry, Side.DIALING, self._handlers)
+        carrier = dial(channel, address, SERVICE, check_server=check_server)
+        tunnel = Tunnel(carrier, self._registry, Side.DIALING, self._handlers)
         running = asyncio.create_task(tunnel.run(), name=f"tunnel to router {address}")
         try:
             await tunnel.ready(_CONNECT_TIMEOUT_S)

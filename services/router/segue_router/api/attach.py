@@ -6,10 +6,10 @@ starts with a submission. If it closes before the request finishes, that request
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
-from segue.controller.errors import WireError
-from segue.controller.protocol import CancelRequest, Delivery, Submission, TokensDelivery
+from segue.controller.errors import UnknownFieldError, WireError
+from segue.controller.protocol import CancelRequest, Delivery, ErrorDelivery, StatusCode, Submission, TokensDelivery
 from segue.controller.wire.codec import AttachCodec
 from segue.controller.wire.merging import merge_deliveries
 from segue.service.logs import get_logger
@@ -93,11 +93,11 @@ class AttachServer:
         log.info("ingress disconnected", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)
 
     def _on_route_opened(self, route: Route, payload: bytes) -> None:
-        if self._draining:
-            route.close(CloseReason.SHUTDOWN, "the router is shutting down")
-            return
         try:
             message = self.codec.decode(payload)
+        except UnknownFieldError as error:
+            self._refuse(route, cast(Submission, error.request), f"{error.detail}; upgrade the router")
+            return
         except WireError as error:
             route.close(CloseReason.PROTOCOL, str(error))
             return
@@ -105,9 +105,18 @@ class AttachServer:
             self.codec.counts["out-of-place"] += 1
             route.close(CloseReason.PROTOCOL, "the first message on a route must be a submission")
             return
+        if self._draining:
+            self._refuse(route, message, "the router is shutting down")
+            return
         route.on_closed = self._on_route_closed
         origin = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
         self._spawn(self._watch_for_cancel(route, origin), "request cancel watcher")
+
+    def _refuse(self, route: Route, submission: Submission, reason: str) -> None:
+        """Hand a request back, so that the ingress tries another router."""
+        request_id = submission.request.request_id
+        refusal = ErrorDelivery(request_id, StatusCode.UNAVAILABLE, f"request {request_id}: {reason}", refused=True)
+        _RouteSink(route, self.codec).deliver(refusal)
 
     async def _watch_for_cancel(self, route: Route, origin: int) -> None:
         """Cancel the request when the ingress sends a cancel message or the route closes."""

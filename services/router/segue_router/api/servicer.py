@@ -29,7 +29,7 @@ from segue.controller.router.events import RequestCancelled, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
 from segue.controller.wire.codec import delivery_to_proto
-from segue.controller.wire.convert import from_proto
+from segue.controller.wire.convert import from_proto, unknown_field
 from segue.controller.wire.merging import merge_token_deliveries
 from segue.service.errors import ServiceError
 from segue_router.api import views
@@ -118,6 +118,8 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
     async def Generate(self, request: router_pb2.GenerateRequest, context: Any) -> AsyncIterator[router_pb2.Delivery]:
         if self.draining:
             raise StoppingError("this router is shutting down", remedy="use another router", retry_after_s=1.0)
+        if unknown := unknown_field(request):
+            raise InvalidRequestError(unknown, remedy="leave the field out, or upgrade the router")
         sink = _BufferedSink()
         origin = self._requests.submit(_with_defaults(from_proto(Submission, request), context.time_remaining()), sink)
         try:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 
 import grpc
 
@@ -19,6 +18,7 @@ from segue.controller.wire.convert import from_proto
 from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.version import checked_stream
 from segue.service.watch import watch_forever
 
 _RECONNECT_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
@@ -47,6 +47,11 @@ class EndpointMap:
         self._outage: str | None = None
         """Why the watch last failed, until it delivers a map again."""
 
+    @property
+    def received(self) -> bool:
+        """Whether any map has arrived."""
+        return self._received.is_set()
+
     async def wait_first(self, timeout_s: float) -> None:
         """Wait for the first map.
 
@@ -70,7 +75,7 @@ class EndpointMap:
             on_update(self.endpoints, self.revision)
 
         await watch_forever(
-            partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest()),
+            lambda: checked_stream(self._stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()), self._target),
             on_message,
             on_disconnect=self._on_disconnect,
             backoff=_RECONNECT_BACKOFF,

@@ -23,7 +23,7 @@ _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 5.0
 _MAX_ENTRIES = 1_024
 _IDLE_TTL_S = 600.0
-_NEGATIVE_TTL_S = 1.0  # How long an unknown name or a failed fetch is cached.
+_NEGATIVE_TTL_S = 1.0  # How long an unknown name is cached.
 _UNRESOLVED_RETRY_S = 0.5
 _UNKNOWN_NAME_CODES = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
 
@@ -61,13 +61,15 @@ class ModelResolver:
         """
         loop = asyncio.get_running_loop()
         entry = self._entries.get(name)
-        stale = entry is None or (not entry.models and loop.time() - entry.fetched_at >= _NEGATIVE_TTL_S)
+        # `run` retries a failed fetch, so that the router refuses at once even if the catalog hangs.
+        stale = entry is None or (entry.models == () and loop.time() - entry.fetched_at >= _NEGATIVE_TTL_S)
         if stale:
             await self._fetch_shared(name)
             entry = self._entries.get(name)
+        if entry is not None:
+            entry.used_at = loop.time()
         if entry is None or entry.models is None:
             raise ModelUnresolvedError(f"model {name!r} is not cached and the catalog is unavailable")
-        entry.used_at = loop.time()
         return entry.models
 
     def model(self, fingerprint: str) -> Model | None:
@@ -127,5 +129,7 @@ class ModelResolver:
             del self._entries[min(self._entries, key=lambda key: self._entries[key].used_at)]
         for model in models or ():
             self._by_fingerprint[model.fingerprint] = model
+        if previous is None and models is None:
+            self.request_refresh()  # Switch `run` to its retry interval.
         if previous is not None and previous.models != models and models is not None:
             self._on_change()

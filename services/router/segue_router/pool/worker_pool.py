@@ -23,6 +23,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
+from segue.service.version import check_server
 from segue.tunnel import Carrier, Registry, Tunnel
 from segue.tunnel.grpc_carrier import dial
 from segue_router.workers.monitor import WorkerMonitor
@@ -84,7 +85,7 @@ class WorkerPool:
     async def _connect(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
         channel = open_channel(endpoint.address, self._transport, Role.WORKER)
         try:
-            yield dial(channel, endpoint.address, SERVICE, metadata=self._metadata)
+            yield dial(channel, endpoint.address, SERVICE, metadata=self._metadata, check_server=check_server)
         finally:
             await channel.close(None)
 

@@ -17,6 +17,7 @@ from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.errors import read_error
 from segue.service.transport import Transport
+from segue.service.version import checked_stream
 
 WorkerMessage = OfferReply | Delta | Result
 
@@ -50,7 +51,8 @@ class DirectCalls:
         channel = open_channel(address, self._transport, Role.WORKER)
         try:
             stub: Any = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-            async for event in stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000):
+            call = stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000)
+            async for event in checked_stream(call, address):
                 kind = event.WhichOneof("event")
                 if kind in _MESSAGE_TYPES:
                     yield from_proto(_MESSAGE_TYPES[kind], getattr(event, kind))

@@ -85,6 +85,7 @@ class WorkerMonitor:
         self._feed = feed
         self._clock = ListeningClock(knobs.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}
+        self._covered: set[str] = set()  # The fingerprints that have a ready worker.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
 
     def listening_ms(self) -> float:
@@ -131,6 +132,7 @@ class WorkerMonitor:
         """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
         for worker in self.fleet.views():
             self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
+        self._replan_if_uncovered()
 
     async def run(self) -> None:
         """Check for silent workers until cancelled."""
@@ -158,6 +160,7 @@ class WorkerMonitor:
                     self.order.release_all(effect.worker)
                     self._report_loss(effect)
                     self._feed(effect)
+                    self._replan_if_uncovered()
 
     def _report_loss(self, event: WorkerUnavailable) -> None:
         """Log and count a loss once per outage.
@@ -183,9 +186,20 @@ class WorkerMonitor:
             self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
         view = self.fleet.view(heartbeat.worker)
-        if self._machine.waiting and view is not None and not view.draining:
+        if view is not None and (view.draining or not self._covered.issuperset(heartbeat.models)):
+            self._replan_if_uncovered()
+        if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
             self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+
+    def _replan_if_uncovered(self) -> None:
+        """Plan all queued requests again if a model has lost its last ready worker, which starts their time limits."""
+        covered = {
+            model for view in self.fleet.views().values() if not view.draining for model in view.heartbeat.models
+        }
+        lost, self._covered = self._covered - covered, covered
+        if lost and self._machine.waiting:
+            self._feed(CapacityFreed(self._machine.waiting))
 
     def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
         """Tell the pool which epoch each of the worker's tunnels reaches.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
-from segue.controller.errors import WireError
+from segue.controller.errors import UnknownFieldError, WireError
 from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.merging import merge_deltas
@@ -127,6 +127,10 @@ class AttachServer:
                 route.close(CloseReason.PROTOCOL, "the first message on a route must be an offer")
                 return
             validate_request(offer.request)
+        except UnknownFieldError as error:
+            sink = TunnelSink(route, self.codec, self._heartbeats)
+            self._interpreter.decline_unknown_field(cast(Offer, error.request), error.detail, sink)
+            return
         except (WireError, InvalidRequestError) as error:
             route.close(CloseReason.PROTOCOL, str(error))
             return

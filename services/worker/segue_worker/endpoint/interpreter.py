@@ -15,7 +15,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from segue.controller.inbox import Inbox
-from segue.controller.protocol import AssignmentId, Cancel, Offer, OfferReply, Pages, Result, ResultStatus, Tier
+from segue.controller.protocol import (
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    Offer,
+    OfferReply,
+    Pages,
+    Result,
+    ResultStatus,
+    Tier,
+)
 from segue.controller.worker.effects import (
     Drained,
     EmitDelta,
@@ -130,6 +140,14 @@ class Interpreter:
             self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
         finally:
             self._offer_sink = None
+
+    def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
+        """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
+        load, reason = self.machine.load(self._engine.queue_ms(), self._page_counts()), DeclineReason.UNKNOWN_FIELD
+        sink.send(
+            OfferReply(offer.assignment, self.machine.epoch, False, reason, f"{detail}; upgrade the worker", load)
+        )
+        sink.close()
 
     def cancel(self, assignment: AssignmentId, epoch: int | None = None) -> None:
         """Cancel an assignment. The call is ignored if it gives an epoch other than this process's."""

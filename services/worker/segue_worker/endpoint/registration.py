@@ -22,6 +22,7 @@ from segue.controller.catalog_facts import Endpoint, Model
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.version import checked_response
 
 log = get_logger(__name__)
 
@@ -115,7 +116,7 @@ class Registration:
                 if error.code() not in _RETRYABLE:
                     raise RegistrationRefusedError(
                         f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
-                        remedy="correct the setting that the message names",
+                        remedy="correct the setting or version that the message names",
                     ) from error
                 if time.monotonic() >= deadline:
                     raise CatalogUnreachableError(
@@ -201,7 +202,8 @@ class Registration:
         """Call Register. Epoch 0 asks the catalog for a new epoch."""
         self._request.epoch = epoch
         requested_at = time.monotonic()
-        response = await self._stub.Register(self._request, timeout=self._lease_call_timeout_s())
+        call = self._stub.Register(self._request, timeout=self._lease_call_timeout_s())
+        response = await checked_response(call, self._catalog_address)
         return _Lease(response.epoch, response.lease_id, response.ttl_ms / 1e3, requested_at)
 
 

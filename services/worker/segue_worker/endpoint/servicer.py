@@ -13,7 +13,7 @@ from segue.contracts.v1 import worker_pb2 as pb
 from segue.contracts.v1 import worker_pb2_grpc
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
-from segue.controller.wire.convert import from_proto
+from segue.controller.wire.convert import from_proto, unknown_field
 from segue_worker.endpoint.drain import Drainer
 from segue_worker.endpoint.errors import DeclinedError, NotReadyError
 from segue_worker.endpoint.fetching import fetch_chunk
@@ -45,7 +45,10 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._require_registration()
         offer = self._make_offer(request, context.time_remaining())
         sink = StreamSink()
-        self._interpreter.offer(offer, next(self._call_ids), sink)
+        if unknown := unknown_field(request):
+            self._interpreter.decline_unknown_field(offer, unknown, sink)
+        else:
+            self._interpreter.offer(offer, next(self._call_ids), sink)
         if sink.declined is not None:
             raise DeclinedError(sink.declined.reason, sink.declined.detail, _RETRY_AFTER_S)
         try:

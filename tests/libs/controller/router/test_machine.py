@@ -328,7 +328,8 @@ def test_attempt_limit_resets_after_progress() -> None:
         (ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
         (ObstacleKind.NO_WORKER, None),
         (ObstacleKind.NO_CAPACITY, None),
-        (ObstacleKind.CATALOG_UNAVAILABLE, None),
+        (ObstacleKind.REFUSED, StatusCode.UNAVAILABLE),
+        (ObstacleKind.REPLACED, StatusCode.UNAVAILABLE),
     ],
 )
 def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind, code: StatusCode | None) -> None:

@@ -20,7 +20,7 @@ from tests.libs.controller.routing.support import heartbeat, make_request, obser
     ("changes", "kind", "pruned"),
     [
         ({"models": ("other",)}, ObstacleKind.NO_WORKER, {}),
-        ({"draining": True}, ObstacleKind.NO_CAPACITY, {"draining": 1}),
+        ({"draining": True}, ObstacleKind.NO_WORKER, {"draining": 1}),
         ({"max_context": 64}, ObstacleKind.TOO_LONG, {"context": 1}),
         ({"load": Load(pages=Pages(3, 3))}, ObstacleKind.TOO_LONG, {"too-large": 1}),
         ({"load": Load(pages=Pages(100, 2))}, ObstacleKind.NO_CAPACITY, {"capacity": 1}),

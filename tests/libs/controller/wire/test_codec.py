@@ -6,6 +6,7 @@ import threading
 import typing
 from dataclasses import fields, is_dataclass, replace
 from enum import IntEnum
+from operator import attrgetter
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
 from segue.controller import protocol
 from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.errors import EncodingError, LocalOnlyError, WireError
+from segue.controller.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
 from segue.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
 from segue.controller.router.effects import TimerId, TimerKind
 from segue.controller.wire.codec import AttachCodec, TunnelCodec
@@ -210,6 +211,17 @@ def test_unknown_messages_are_preserved_and_counted() -> None:
         assert passed == UnknownMessage(future)
         assert codec.encode(passed) == future
         assert codec.counts["unknown-type"] == 1
+
+
+@pytest.mark.parametrize("path", ["", "request", "request.sampling", "request.trace", "assignment", "candidate"])
+def test_an_unknown_field_anywhere_in_an_offer_is_reported(path: str) -> None:
+    codec, offer = TunnelCodec(), make_offer()
+    message = worker_pb2.TunnelMessage.FromString(codec.encode(offer))
+    part = attrgetter(f"offer.{path}".rstrip("."))(message)
+    part.MergeFromString(b"\xf8\x07\x01")
+    with pytest.raises(UnknownFieldError, match=f"field 127 of {part.DESCRIPTOR.name}$") as caught:
+        codec.decode(message.SerializeToString())
+    assert caught.value.request == offer
 
 
 def test_unknown_fields_and_enum_numbers_are_tolerated() -> None:

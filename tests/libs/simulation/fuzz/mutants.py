@@ -28,7 +28,12 @@ EQUIVALENT = {
 
 # These only label counts; no branch depends on them.
 _COUNT_ONLY = {RouterFence.UNKNOWN_REQUEST, RouterFence.USAGE_MISMATCH, WorkerFence.UNKNOWN_ASSIGNMENT}
-_NOT_ADMISSION_CHECKS = {DeclineReason.UNSPECIFIED, DeclineReason.INSUFFICIENT_PAGES, DeclineReason.PREFIX_GONE}
+_NOT_ADMISSION_CHECKS = {
+    DeclineReason.UNSPECIFIED,
+    DeclineReason.INSUFFICIENT_PAGES,
+    DeclineReason.PREFIX_GONE,
+    DeclineReason.UNKNOWN_FIELD,
+}
 
 # The (phase, trigger) pairs that can occur and that only the absence of a table row stops.
 _ILLEGAL = {

@@ -21,6 +21,7 @@ from segue.contracts.v1.router_pb2 import (
     GenerateRequest,
     TokensDelivery,
 )
+from segue.service.version import VersionInterceptor
 from segue.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
 
@@ -96,6 +97,10 @@ class RouterCall:
         self.send(error=error)
         self.route.close(CloseReason.DONE)
 
+    def refuse(self, message: str) -> None:
+        self.send(error=ErrorDelivery(code=grpc.StatusCode.UNAVAILABLE.value[0], message=message, refused=True))
+        self.route.close(CloseReason.DONE)
+
     def send(self, **event: Any) -> None:
         delivery = Delivery(request_id=self.id, **event)
         self.route.post(AttachMessage(delivery=delivery).SerializeToString())
@@ -148,7 +153,7 @@ class FakeRouter:
         self._scripts: set[asyncio.Task[None]] = set()
 
     async def start(self, port: int = 0) -> None:
-        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+        self._server = grpc.aio.server(interceptors=[VersionInterceptor()], options=[("grpc.so_reuseport", 0)])
         register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self._attach)
         register(router_pb2_grpc.RouterServicer(), self._server)
         bound = self._server.add_insecure_port(f"127.0.0.1:{port}")
@@ -257,7 +262,10 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
 
     async def start(self, port: int = 0) -> None:
-        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)])
+        self._server = grpc.aio.server(
+            interceptors=[VersionInterceptor()],
+            options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)],
+        )
         catalog_pb2_grpc.add_CatalogServicer_to_server(self, self._server)
         self.address = f"127.0.0.1:{self._server.add_insecure_port(f'127.0.0.1:{port}')}"
         await self._server.start()

@@ -203,3 +203,55 @@ async def test_cached_tokens_never_exceed_the_prompt(folder: Path) -> None:
         usage = (await harness.chat()).json()["usage"]
         assert usage["prompt_tokens_details"]["cached_tokens"] == usage["prompt_tokens"]
         assert usage["completion_tokens"] == 0
+
+
+async def refuses(call: RouterCall) -> None:
+    call.refuse("the catalog is unavailable")
+
+
+async def test_a_refused_request_goes_to_the_next_router(folder: Path) -> None:
+    async with running(folder, *[refuses] * 7, generates(TOKENS)) as harness:
+        for _ in range(8):
+            response = (await harness.chat(max_tokens=len(TOKENS))).json()
+            assert response["choices"][0]["message"]["content"] == TEXT and response["segue"]["routers"] == 1
+        assert any(router.calls for router in harness.routers[:-1])
+        for router in harness.routers:
+            assert len(router.calls) == len({call.id for call in router.calls})
+        await harness.wait_idle()
+
+
+@pytest.mark.parametrize("routers", [1, 3])
+async def test_a_request_that_every_router_refuses_gets_503(folder: Path, routers: int) -> None:
+    async with running(folder, *[refuses] * routers) as harness:
+        response = await harness.chat()
+        assert response.status_code == 503 and "the catalog is unavailable" in response.text
+        for router in harness.routers:
+            assert [call.submit.has_alternative for call in router.calls] == ([True, False] if routers > 1 else [False])
+        await harness.wait_idle()
+
+
+async def test_a_router_holds_the_request_if_none_reaches_a_worker(folder: Path) -> None:
+    async def holds(call: RouterCall) -> None:
+        await (refuses if call.submit.has_alternative else generates(TOKENS))(call)
+
+    async with running(folder, refuses, holds, refuses) as harness:
+        for _ in range(3):
+            assert (await harness.chat(max_tokens=len(TOKENS))).status_code == 200
+        assert len(harness.routers[1].calls) == 6
+
+
+@pytest.mark.parametrize(("refusals", "status"), [(3, 200), (1_000, 503)])
+async def test_a_stream_outlasts_refusals_for_router_wait_s(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, refusals: int, status: int
+) -> None:
+    async def script(call: RouterCall) -> None:
+        if not call.submit.delivered:
+            call.tokens(TOKENS[:4], 0)
+        await (refuses if len(harness.router.calls) <= refusals else generates(TOKENS))(call)
+
+    monkeypatch.setattr("segue_ingress.upstream.router_client._REFUSED_RETRY_RANGE_S", (0.01, 0.01))
+    async with running(folder, script, router_wait_s=0.1) as harness:
+        response = await harness.chat(max_tokens=len(TOKENS))
+        assert response.status_code == status
+        assert status == 503 or response.json()["choices"][0]["message"]["content"] == TEXT
+        assert 3 < len(harness.router.calls) < 20

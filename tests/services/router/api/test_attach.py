@@ -108,7 +108,8 @@ async def test_resubmission_continues_after_the_delivered_tokens() -> None:
         assert harness.metric("resumes_total") == 0
 
 
-async def test_resubmission_requires_its_model_variant() -> None:
+async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_router.no_coverage.REPLACED_WAIT_S", TIMEOUT_S)
     async with running(Job.run) as harness:
         submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
         other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)
@@ -177,7 +178,8 @@ async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
         assert idle.run is not None
         assert (await asyncio.wait_for(idle.run, TIMEOUT_S)).reason is CloseReason.SHUTDOWN
         late = await harness.ingress.submit()
-        assert (await closed(late)).reason is CloseReason.SHUTDOWN
+        refusal = await late.end()
+        assert isinstance(refusal, ErrorDelivery) and refusal.refused and "shutting down" in refusal.message
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await harness.stub.Generate(router_pb2.GenerateRequest(), timeout=TIMEOUT_S).read()
         assert status(caught) is grpc.StatusCode.UNAVAILABLE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.protocol import CompletedDelivery
+from segue.controller.protocol import CompletedDelivery, ErrorDelivery
 from segue.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
@@ -145,15 +145,16 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
         await eventually(lambda: harness.metric("catalog_connected") == 0, "stream ended")
         for _ in range(3):
             await (await harness.ingress.submit()).completed(4)
-        # A request for an uncached model name waits for the catalog.
+        # A request for an uncached model name is refused.
         harness.catalog.names["new"] = harness.catalog.names["m"]
-        waiting = await harness.ingress.submit(request(model="new"))
-        await eventually(lambda: harness.router.machine.waiting == 1, "waiting for the catalog")
+        refusal = await (await harness.ingress.submit(request(model="new"))).end()
+        assert isinstance(refusal, ErrorDelivery) and refusal.refused and "catalog is unavailable" in refusal.message
         # The catalog returns with an empty map.
         endpoint = harness.catalog.endpoints.pop("w0")
         await harness.catalog.start()
         await eventually(lambda: refuses_empty_map(harness), "empty map")
-        await waiting.completed(4)
+        await eventually(lambda: bool(harness.router.models._entries["new"].models), "resolved in the background")
+        await (await harness.ingress.submit(request(model="new"))).completed(4)
         await harness.catalog.put(endpoint)
         await eventually(lambda: harness.metric("pool_map_current") == 1, "listed again")
         assert len(harness.worker.tunnels) == 2 and not any(tunnel.closed for tunnel in harness.worker.tunnels)

@@ -48,7 +48,7 @@ class DualStackWorker(ScriptedWorker):
         )  # fmt: skip
 
     async def open(self, family: str) -> None:
-        server = attach_server(self._attach)
+        server = attach_server(self._attach, self.interceptors)
         self._ports[family] = server.add_insecure_port(f"{LOOPBACK[family]}:{self._ports[family]}")
         self._servers[family] = server
         await server.start()

@@ -10,6 +10,7 @@ import grpc
 
 from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
 from segue.service.transport import Transport
+from segue.service.version import VersionInterceptor
 from tests.services.router.support.fake_worker import token
 from tests.services.router.support.pki import bind
 
@@ -54,7 +55,7 @@ class DirectOnlyWorker(worker_pb2_grpc.WorkerServicer):
 @asynccontextmanager
 async def direct_only_worker(transport: Transport | None = None) -> AsyncIterator[tuple[DirectOnlyWorker, str]]:
     """Start the worker and yield it with its address."""
-    server = grpc.aio.server()
+    server = grpc.aio.server(interceptors=[VersionInterceptor()])
     servicer = DirectOnlyWorker()
     worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server)  # type: ignore[no-untyped-call, unused-ignore]
     port = bind(server, "127.0.0.1:0", transport or Transport())

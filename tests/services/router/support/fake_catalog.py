@@ -11,6 +11,7 @@ import grpc
 from segue.continuation.chain import chunks_after, root, tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
+from segue.service.version import VersionInterceptor
 from tests.services.router.support.pki import bind
 
 FINGERPRINT = "ab" * 32
@@ -136,7 +137,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     async def start(self) -> None:
         """Start serving. After `stop`, this reuses the same port."""
-        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+        self._server = grpc.aio.server(interceptors=[VersionInterceptor()], options=[("grpc.so_reuseport", 0)])
         catalog_pb2_grpc.add_CatalogServicer_to_server(self, self._server)
         self._port = bind(self._server, f"127.0.0.1:{self._port}", self._transport)
         self.address = f"127.0.0.1:{self._port}"

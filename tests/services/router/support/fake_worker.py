@@ -37,6 +37,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.wire.codec import TunnelCodec
 from segue.service.transport import Transport
+from segue.service.version import VersionInterceptor
 from segue.tunnel import (
     Closed,
     CloseReason,
@@ -155,6 +156,7 @@ class ScriptedWorker:
         )
         self.heartbeat = replace(self.heartbeat, **heartbeat)
         self.mute = False
+        self.interceptors = [VersionInterceptor()]
         self.tunnels: list[Tunnel] = []
         self._registry = registry
         self._arrived: asyncio.Queue[Job] = asyncio.Queue()
@@ -182,7 +184,7 @@ class ScriptedWorker:
     async def start(self) -> None:
         """Start serving. After `kill`, this reuses the same port."""
         self._sequence, self._elected = 0, None
-        self._server = attach_server(self._attach)
+        self._server = attach_server(self._attach, self.interceptors)
         self._port = bind(self._server, f"127.0.0.1:{self._port}", self.transport)
         await self._server.start()
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
+from segue.contracts.v1 import worker_pb2
 from segue.controller.protocol import (
     Cancel,
     DeclineReason,
@@ -191,3 +192,25 @@ async def test_an_internal_error_during_an_offer_stops_the_worker() -> None:
             worker.engine.reserve = Mock(side_effect=error)
             assert await worker.stub.Generate(generate_request(PROMPT)).code() is not grpc.StatusCode.OK
             assert await crashes.next() == ("worker state machine crashed", error)
+
+
+async def test_a_request_with_an_unknown_field_is_declined() -> None:
+    future_field = b"\xf8\x07\x01"
+    async with running() as worker, connect(worker) as router:
+        known = await router.offer((1, 2, 3))
+        await known.finish()
+        message = worker_pb2.TunnelMessage.FromString(CODEC.encode(known.offer))
+        message.offer.assignment.attempt += 1
+        message.offer.request.sampling.MergeFromString(future_field)
+        route = await router.tunnel.open(message.SerializeToString())
+        reply = CODEC.decode(await route.receive())
+        assert (reply.accepted, reply.reason) == (False, DeclineReason.UNKNOWN_FIELD)
+        assert "field 127 of Sampling" in reply.detail and reply.load.pages.total
+        assert await close_reason(route) is CloseReason.DONE
+
+        direct = generate_request([1, 2, 3])
+        direct.request.MergeFromString(future_field)
+        with pytest.raises(grpc.aio.AioRpcError, match=r"UNKNOWN_FIELD.*field 127 of GenerationRequest"):
+            await worker.stub.Generate(direct).read()
+        await worker.wait_idle()
+        assert worker.interpreter.results["completed"] == 1
