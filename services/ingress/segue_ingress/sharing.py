@@ -1,16 +1,18 @@
 """Divide the ingress's resources among tenants, so that one tenant cannot lock out the others.
 
 A `Budget` divides something that requests hold, such as memory. A `FairQueue` divides the time of something that
-requests wait for, such as a thread. Both are used from the event loop only.
+requests wait for, such as a thread. The `Pacer` divides the event loop's own time. All are used from the loop only.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+
+_STARTS_PER_ITERATION = 8
 
 
 class Budget:
@@ -53,6 +55,23 @@ class Budget:
         """Record that the tenant holds `amount` more, or less if it is negative."""
         self.reserved += amount
         self._held[tenant] += amount
+
+
+class Pacer:
+    """Start only a few requests of each tenant in one iteration of the event loop.
+
+    A small request is parsed and tokenized on the loop, in a few milliseconds. Hundreds of them in every iteration
+    would add seconds to each step of every other request. Connections bound the number of requests that wait.
+    """
+
+    def __init__(self) -> None:
+        self._starts: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_STARTS_PER_ITERATION))
+
+    async def wait(self, tenant: str) -> None:
+        """Return when a request of the tenant may start, which is at once unless many others just have."""
+        starts = self._starts[tenant]
+        await starts.acquire()
+        asyncio.get_running_loop().call_soon(starts.release)
 
 
 class FairQueue:

@@ -140,6 +140,19 @@ async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(fold
         assert order.index(b"b") <= 1
 
 
+async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: Path) -> None:
+    async with two_tenants(folder, generates([80])) as tenants:
+        api, keys, order = tenants.harness.ingress.api, ["alice"] * 50 + ["bob"], []
+        clients = [await tenants.connect(raw_post(TOKENIZE, {"prompt": "a"}, key)) for key in keys]
+        await eventually(lambda: tenants.responses(200, TOKENIZE) == len(keys), "all connections accepted")
+        take = api.request_slots.try_take
+        with patch.object(api.request_slots, "try_take", lambda tenant: order.append(tenant) or take(tenant)):
+            for key, client in zip(keys, clients, strict=True):  # All arrive in one iteration of the loop.
+                client.send(raw_post(TOKENIZE, {"prompt": "a"}, key))
+            await eventually(lambda: tenants.responses(200, TOKENIZE) == 2 * len(keys), "all answered")
+        assert order.index("bob") <= 2 * 8  # A request takes its slot before and after the upload.
+
+
 async def test_short_steps_get_as_much_time_as_long_ones() -> None:
     now, order = 0.0, []
     queue = FairQueue(clock=lambda: now)

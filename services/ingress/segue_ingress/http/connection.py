@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections import Counter
-from collections.abc import Collection
+from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, cast
 
 import h11
@@ -61,12 +62,22 @@ class Connection(FlowControl):
         lost: Whether it is closed or evicted.
     """
 
-    def __init__(self, transport: asyncio.Transport, parser: _BoundedParser) -> None:
+    def __init__(self, transport: asyncio.Transport, parser: _BoundedParser, on_change: Callable[[], None]) -> None:
         super().__init__(transport)
         self.tenant = ""
         self.serving = False
         self.lost = False
         self._parser = parser
+        self._on_change = on_change
+
+    def assign(self, tenant: str, *, serving: bool) -> None:
+        """Record the tenant of the current request, and whether that request holds a slot."""
+        self.tenant, self.serving = tenant, serving
+        self._on_change()
+
+    def mark_lost(self) -> None:
+        self.lost = True
+        self._on_change = lambda: None  # The reference cycle would keep the connection's buffers alive.
 
     def closes_in_mid_upload(self) -> bool:
         """Return whether a response would end the connection while the client is still sending its body."""
@@ -85,28 +96,63 @@ def connection_of(scope: Scope) -> Connection:
     return cast("Connection", scope["state"][_STATE_KEY])
 
 
+class _EvictionOrder:
+    """Connections by tenant, longest unchanged first. Clients without a key count as one tenant."""
+
+    def __init__(self) -> None:
+        self._tenants: dict[BoundedProtocol, str] = {}
+        self._by_tenant: dict[str, OrderedDict[BoundedProtocol, None]] = {}
+
+    def __len__(self) -> int:
+        return len(self._tenants)
+
+    def update(self, protocol: BoundedProtocol, *, member: bool) -> None:
+        """Move a connection to the end of its tenant's line if it is a `member`, and otherwise remove it."""
+        if (previous := self._tenants.pop(protocol, None)) is not None:
+            del self._by_tenant[previous][protocol]
+            if not self._by_tenant[previous]:
+                del self._by_tenant[previous]
+        if member:
+            tenant = self._tenants[protocol] = protocol.flow.tenant
+            self._by_tenant.setdefault(tenant, OrderedDict())[protocol] = None
+
+    def victim(self) -> BoundedProtocol:
+        """Return the first connection of the tenant with the most."""
+        return next(iter(max(self._by_tenant.values(), key=len)))
+
+
+@dataclass
+class ConnectionTable:
+    """The connections of one server that may be evicted.
+
+    Attributes:
+        max_connections: The most connections of any kind.
+        without_slot: Connections that are idle, uploading, or receiving a response that needs no request slot.
+        buffering: Those of them that hold unread output or pipelined requests.
+        blocked: Connections with a request slot whose client is behind with reading.
+    """
+
+    max_connections: int
+    without_slot: _EvictionOrder = field(default_factory=_EvictionOrder)
+    buffering: _EvictionOrder = field(default_factory=_EvictionOrder)
+    blocked: _EvictionOrder = field(default_factory=_EvictionOrder)
+
+
 class BoundedProtocol(H11Protocol):
     """An HTTP/1.1 connection with timeouts, and limits on the number of connections and on their buffers.
 
-    At the limit, a new connection evicts one that holds no request slot (`_choose_victim`). Only if there is none does
-    it evict the response that has been blocked for longest. A response that is not blocked is never evicted.
+    At the limit, a new connection evicts one without a request slot, or a blocked one if there is none.
     The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
-
-    Args:
-        max_connections: The most connections that the server keeps.
-        buffering: The server's connections that hold unread output or pipelined requests. They all update this set.
     """
 
     conn: _BoundedParser
     flow: Connection
 
-    def __init__(self, *, max_connections: int, buffering: set[BoundedProtocol], **options: Any) -> None:
+    def __init__(self, *, table: ConnectionTable, **options: Any) -> None:
         super().__init__(**options)
         self.conn = _BoundedParser(h11.SERVER, _MAX_HEAD_BYTES)
-        self._max_connections = max_connections
-        self._buffering = buffering
+        self._table = table
         self._stall_timer: asyncio.TimerHandle | None = None
-        self._waiting_since = 0.0  # When the client last began a request or got a response, or writing was blocked.
 
     @property
     def _idle(self) -> bool:
@@ -115,21 +161,20 @@ class BoundedProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self.flow = Connection(transport, self.conn)
+        self.flow = Connection(transport, self.conn, self._update_table)
         self.app_state = {_STATE_KEY: self.flow}
-        self._waiting_since = self.loop.time()
         self._start_idle_timer()
-        if len(self.connections) > self._max_connections:
-            others = cast("set[BoundedProtocol]", self.connections) - {self}
-            candidates = [other for other in others if not other.flow.serving]
-            _choose_victim(candidates or [other for other in others if other.flow.write_paused] or [self])._evict()
+        if len(self.connections) > self._table.max_connections:
+            candidates = self._table.without_slot or self._table.blocked
+            (candidates.victim() if candidates else self)._evict()
+        self._update_table()
 
     def data_received(self, data: bytes) -> None:
         previous_request = self.cycle
         super().data_received(data)
-        if self.cycle is not previous_request:
-            self._waiting_since = self.loop.time()
-        self._track_buffers()
+        # A client that trickles a head or a body must not gain a place by it.
+        if self.cycle is not previous_request or self.conn.has_backlog:
+            self._update_table()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._forget()
@@ -138,25 +183,23 @@ class BoundedProtocol(H11Protocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._waiting_since = self.loop.time()
         self._stall_timer = self.loop.call_later(_STALL_TIMEOUT_S, self._evict)
-        self._track_buffers()
+        self._update_table()
 
     def resume_writing(self) -> None:
         super().resume_writing()
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-        self._track_buffers()
+        self._update_table()
 
     def on_response_complete(self) -> None:
         self.cycle.body = bytearray()  # Free the unread part of a rejected body.
-        self._waiting_since = self.loop.time()
         self._idle_timer.cancel()
         self._start_idle_timer()
         super().on_response_complete()
         if not self.transport.is_closing():
             self.flow.resume_reading()  # The last request of a backlog may have begun just now.
-        self._track_buffers()
+        self._update_table()
 
     def send_400_response(self, msg: str) -> None:
         if self.cycle is not None:
@@ -178,20 +221,18 @@ class BoundedProtocol(H11Protocol):
         else:
             self._start_idle_timer()
 
-    def _track_buffers(self) -> None:
-        if self.flow.lost or not (self.flow.write_paused or self.conn.has_backlog):
-            self._buffering.discard(self)
-            return
-        self._buffering.add(self)
-        if len(self._buffering) > _MAX_BUFFERING_CONNECTIONS and not self.flow.serving:
+    def _update_table(self) -> None:
+        table, flow = self._table, self.flow
+        without_slot = not flow.lost and not flow.serving
+        table.without_slot.update(self, member=without_slot)
+        table.buffering.update(self, member=without_slot and (flow.write_paused or self.conn.has_backlog))
+        table.blocked.update(self, member=not flow.lost and flow.serving and flow.write_paused)
+        if not flow.lost and len(table.buffering) > _MAX_BUFFERING_CONNECTIONS:
             self.loop.call_soon(self._trim_buffering)  # uvicorn may be in the middle of a write.
 
     def _trim_buffering(self) -> None:
-        candidates = {other for other in self._buffering if not other.flow.serving}
-        while len(candidates) > _MAX_BUFFERING_CONNECTIONS:
-            victim = _choose_victim(candidates)
-            candidates.remove(victim)
-            victim._evict()
+        while len(self._table.buffering) > _MAX_BUFFERING_CONNECTIONS:
+            self._table.buffering.victim()._evict()
 
     def _evict(self) -> None:
         self._forget()
@@ -203,15 +244,9 @@ class BoundedProtocol(H11Protocol):
         self.transport.abort()
 
     def _forget(self) -> None:
-        self.flow.lost = True
+        self.flow.mark_lost()
         self.connections.discard(self)
-        self._buffering.discard(self)
+        self._update_table()
         self._idle_timer.cancel()
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-
-
-def _choose_victim(candidates: Collection[BoundedProtocol]) -> BoundedProtocol:
-    """Return the longest-waiting connection of the tenant with the most. Clients without a key count as one tenant."""
-    counts = Counter(candidate.flow.tenant for candidate in candidates)
-    return min(candidates, key=lambda candidate: (-counts[candidate.flow.tenant], candidate._waiting_since))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ from segue_ingress.http.responses import ResponseWriter
 from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings
-from segue_ingress.sharing import Budget
+from segue_ingress.sharing import Budget, Pacer
 
 T = TypeVar("T")
 
@@ -40,7 +41,7 @@ def new_request_id() -> str:
 
 
 @dataclass(kw_only=True)
-class HttpContext:
+class HttpContext(ABC):
     """State shared by all endpoints."""
 
     settings: IngressSettings
@@ -49,6 +50,11 @@ class HttpContext:
     request_slots: Budget
     abort_requests: asyncio.Event = field(default_factory=asyncio.Event)
     """Set near the end of the shutdown grace period to fail the requests that are still running."""
+    pacer: Pacer = field(default_factory=Pacer)
+
+    @abstractmethod
+    def tenant_id_of(self, request: Request) -> str:
+        """Return the id of the tenant that owns the request's API key, or "" if there is none."""
 
 
 @dataclass(frozen=True)
@@ -95,7 +101,8 @@ class Exchange:
 
     def assign_to(self, tenant: str) -> None:
         """Count the request's slot, memory, connection and time on the prompt thread as this tenant's."""
-        self._tenant = self.memory.tenant = self._connection.tenant = tenant
+        self._tenant = self.memory.tenant = tenant
+        self._connection.assign(tenant, serving=False)
         CURRENT_TENANT.set(tenant)
 
     def take_slot(self) -> None:
@@ -107,7 +114,8 @@ class Exchange:
                 "now: retry later, or raise the setting `max_requests`.",
                 1.0,
             )
-        self._has_slot = self._connection.serving = True
+        self._has_slot = True
+        self._connection.assign(self._tenant, serving=True)
         self._context.metrics.counters.requests_in_flight = slots.reserved
 
     async def admit(self, schema: type[BodyT]) -> BodyT:
@@ -159,7 +167,8 @@ class Exchange:
 
     def _release_slot(self) -> None:
         if self._has_slot:
-            self._has_slot = self._connection.serving = False
+            self._has_slot = False
+            self._connection.assign(self._tenant, serving=False)
             self._context.request_slots.add(self._tenant, -1)
             self._context.metrics.counters.requests_in_flight = self._context.request_slots.reserved
 
@@ -183,6 +192,7 @@ class Endpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
+        await self._context.pacer.wait(self._context.tenant_id_of(request))
         exchange = Exchange(self._context, request, send, self._errors)
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}

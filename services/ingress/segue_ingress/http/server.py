@@ -13,7 +13,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from segue.service.errors import StartError
-from segue_ingress.http.connection import BoundedProtocol
+from segue_ingress.http.connection import BoundedProtocol, ConnectionTable
 
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
@@ -70,7 +70,7 @@ class HttpServer:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
-        protocol = partial(BoundedProtocol, max_connections=max_requests + _SPARE_CONNECTIONS, buffering=set())
+        protocol = partial(BoundedProtocol, table=ConnectionTable(max_requests + _SPARE_CONNECTIONS))
         self._server = _Server(
             uvicorn.Config(
                 app,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue_ingress.errors import bad_request
+from starlette.requests import Request
+
+from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.http.endpoint import Exchange, HttpContext
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
@@ -52,8 +54,7 @@ class ApiContext(HttpContext):
             ApiError: 401 if keys are configured and this one is missing or unknown, 429 if the tenant is at a limit
                 or holds its share of the ingress's slots.
         """
-        headers = exchange.request.headers
-        tenant = self.tenants.authenticate(headers.get("authorization"), headers.get("x-api-key"))
+        tenant = self._tenant_of(exchange.request)
         exchange.assign_to(tenant.id)
         quota = self.tenants.quota(tenant)
         if generates:
@@ -61,3 +62,12 @@ class ApiContext(HttpContext):
         exchange.resources.enter_context(quota.request_slot(exchange.response.headers))
         exchange.take_slot()
         return tenant
+
+    def tenant_id_of(self, request: Request) -> str:
+        try:
+            return self._tenant_of(request).id
+        except ApiError:
+            return ""
+
+    def _tenant_of(self, request: Request) -> Tenant:
+        return self.tenants.authenticate(request.headers.get("authorization"), request.headers.get("x-api-key"))
