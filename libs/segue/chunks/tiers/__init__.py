@@ -1,7 +1,7 @@
 """The storage tiers for KV cache chunks.
 
 `base` defines the interface, which `ram`, `ssd`, `peer` and `object_store` implement. The RAM and SSD tiers share
-`cache_index` for capacity and eviction. `ssd_files` makes the SSD tier's system calls.
+`cache_index` for capacity and `eviction` for the choice of victims. `ssd_files` makes the SSD tier's system calls.
 
 To add a tier, implement `base.StorageTier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the
 `harness` fixture of the conformance tests. The worker opens its tiers in `segue_worker.kv_transfer.tiers`.

@@ -1,25 +1,21 @@
-"""Capacity accounting and eviction order for the RAM and SSD tiers.
+"""Capacity accounting for the RAM and SSD tiers. `eviction` decides which object goes first.
 
 Readers borrow objects. A borrowed object is never evicted. If it is removed, lookups stop finding it, but its
 bytes count against the capacity until the last reader releases it.
-
-Eviction uses GreedyDual-Size-Frequency (Cherkasova, 1998). An object's priority is `clock + uses * reload cost / size`,
-computed at its last use. The lowest priority is evicted and becomes the new clock, which ages unused objects.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.metrics import Occupancy
 from segue.continuation.keys import ObjectKey
 
 ChangeStamp = tuple[int, int, int]
 """Detects changed bytes cheaply: (inode, size, mtime in ns) for a file, and (0, size, checksum) in RAM."""
-
-_MAX_USES = 64
 
 
 @dataclass(slots=True)
@@ -28,8 +24,6 @@ class Entry:
 
     key: ObjectKey
     size: int
-    priority: float = 0.0
-    uses: int = 1
     readers: int = 0
     removed: bool = False
     verified_stamp: ChangeStamp | None = None
@@ -40,21 +34,18 @@ class CacheIndex:
 
     Args:
         cap: Capacity in bytes. The tier enforces it by calling `pop_victim`.
-        reload_ms: Predicts the time to fetch an evicted object of a given size again.
+        order: An empty eviction order, which the index keeps up to date.
 
     Attributes:
         used: Bytes of indexed objects, reservations, and removed objects that are not yet freed.
         reserved: Bytes set aside for writes in progress.
     """
 
-    def __init__(self, cap: int, reload_ms: Callable[[int], float]) -> None:
+    def __init__(self, cap: int, order: EvictionOrder) -> None:
         self.cap = cap
-        self._reload_ms = reload_ms
+        self._order = order
         self._entries: dict[ObjectKey, Entry] = {}
         self._keys_by_chunk: dict[tuple[str, str, str, str], list[ObjectKey]] = {}
-        self._heap: list[tuple[float, int, ObjectKey]] = []
-        self._clock = 0.0
-        self._sequence = 0
         self._readers = 0
         self._evictions = 0
         self.used = 0
@@ -83,20 +74,20 @@ class CacheIndex:
         """
         return tuple(self._keys_by_chunk.get((fingerprint, owner, chunk_hash, group), ()))
 
-    def add(self, key: ObjectKey, size: int) -> Entry:
-        """Add an object whose key is not in the index."""
+    def add(self, key: ObjectKey, size: int, idle_s: float = 0.0) -> Entry:
+        """Add an object whose key is not in the index, and which was last used `idle_s` seconds ago."""
         entry = Entry(key, size)
         self._entries[key] = entry
         self._keys_by_chunk.setdefault(_chunk_id(key), []).append(key)
         self.used += size
-        self._rank(entry)
+        self._order.add(key, size, time.monotonic() - idle_s)
         return entry
 
     def borrow(self, entry: Entry) -> None:
         """Protect an entry from eviction until `release`, and count the use."""
         self._readers += 1
         entry.readers += 1
-        entry.uses = min(_MAX_USES, entry.uses + 1)
+        self._order.protect(entry.key)
 
     def release(self, entry: Entry) -> bool:
         """End a read. Return True if the entry was removed meanwhile and the caller must now `free` it."""
@@ -106,13 +97,14 @@ class CacheIndex:
             return False
         if entry.removed:
             return True
-        self._rank(entry)
+        self._order.unprotect(entry.key, time.monotonic())
         return False
 
     def remove(self, entry: Entry) -> bool:
         """Hide an entry from lookups. Return True if it has no readers, so that the caller must `free` it."""
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
+            self._order.remove(entry.key)
             siblings = self._keys_by_chunk[_chunk_id(entry.key)]
             siblings.remove(entry.key)
             if not siblings:
@@ -134,27 +126,13 @@ class CacheIndex:
 
     def pop_victim(self) -> Entry | None:
         """Remove and return the next entry to evict, or None if all are borrowed. The caller must `free` it."""
-        while self._heap:
-            priority, _, key = heapq.heappop(self._heap)
-            entry = self._entries.get(key)
-            if entry is None or entry.priority != priority or entry.readers:
-                continue  # The heap item is stale, or the entry is borrowed and will be ranked again on release.
-            self._clock = max(self._clock, priority)
-            self._evictions += 1
-            self.remove(entry)
-            return entry
-        return None
-
-    def _rank(self, entry: Entry) -> None:
-        self._sequence += 1
-        entry.priority = self._clock + entry.uses * self._reload_ms(entry.size) / max(1, entry.size)
-        heapq.heappush(self._heap, (entry.priority, self._sequence, entry.key))
-        if len(self._heap) > 64 + 4 * len(self._entries):
-            live = [
-                item for item in self._heap if (current := self._entries.get(item[2])) and current.priority == item[0]
-            ]
-            heapq.heapify(live)
-            self._heap = live
+        key = self._order.choose_victim()
+        if key is None:
+            return None
+        entry = self._entries[key]
+        self._evictions += 1
+        self.remove(entry)
+        return entry
 
 
 def _chunk_id(key: ObjectKey) -> tuple[str, str, str, str]:

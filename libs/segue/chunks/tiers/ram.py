@@ -19,6 +19,7 @@ from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import AbortedError, MissingObjectError, TierClosedError, TierFullError, TierTimeoutError
 from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
 from segue.chunks.tiers.cache_index import CacheIndex, ChangeStamp, Entry
+from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
@@ -26,6 +27,8 @@ from segue.continuation.keys import ObjectKey
 _INITIAL_COST = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
 _WORD_BYTES = 8
+# RAM holds few prompts, so the tenants that are active now must not have to share it with all of today's.
+_SHARE_HALF_LIFE_S = 600.0
 
 
 class RamTier:
@@ -48,7 +51,7 @@ class RamTier:
         on_added: Callable[[ObjectKey], None] = lambda key: None,
         on_removed: Callable[[ObjectKey], None] = lambda key: None,
     ) -> None:
-        self._index = CacheIndex(cap, reload_ms)
+        self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
         self._data: dict[ObjectKey, memoryview] = {}
         self._on_added, self._on_removed = on_added, on_removed
         self.meter = CostMeter(_INITIAL_COST)

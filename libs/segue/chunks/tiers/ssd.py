@@ -30,6 +30,7 @@ from segue.chunks.errors import (
 )
 from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
 from segue.chunks.tiers.cache_index import CacheIndex, Entry
+from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.ssd_files import DirectoryFiles, MappedFile, drop_page_cache, read_and_discard, sync_folder
 from segue.continuation.errors import ObjectError
@@ -38,6 +39,7 @@ from segue.continuation.keys import ObjectKey
 _LOG = logging.getLogger(__name__)
 
 _WARNING_INTERVAL_S = 300.0
+_SHARE_HALF_LIFE_S = 7_200.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
@@ -72,7 +74,7 @@ class SsdTier:
         full_cooldown_s: float = 10.0,
     ) -> None:
         self._files = DirectoryFiles(root)
-        self._index = CacheIndex(cap, reload_ms)
+        self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
         self._keep_free, self._on_removed, self._full_cooldown_s = keep_free, on_removed, full_cooldown_s
         self.meter = CostMeter(_INITIAL_COST)
         self._lock = threading.Lock()
@@ -112,12 +114,13 @@ class SsdTier:
             return self._index.find(fingerprint, owner, chunk_hash, group)
 
     def _index_existing_files(self) -> None:
-        files = sorted(self._files.scan(), key=lambda file: file.modified_ns)
+        files = sorted(self._files.scan(), key=lambda file: file.used_ns)
+        now_ns = time.time_ns()
         for file in files:
             if file.key is None:
                 self._files.set_aside(file.path, "unknown")
             else:
-                self._index.add(file.key, file.size)
+                self._index.add(file.key, file.size, idle_s=max(0, now_ns - file.used_ns) / 1e9)
         with self._lock:
             removed = self._evict_down_to(self.cap)
         self._notify_removed(removed)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
+import time
 import uuid
 from collections.abc import Iterator
 from contextlib import suppress
@@ -33,12 +34,12 @@ _MAX_CORRUPT_FILES = 16
 
 @dataclass(frozen=True, slots=True)
 class ScannedFile:
-    """A file found at startup. `key` is None if its path is not a valid object key."""
+    """A file found at startup, with the Unix time of its last use. `key` is None if its path is not an object key."""
 
     path: Path
     key: ObjectKey | None
     size: int
-    modified_ns: int
+    used_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +156,7 @@ class DirectoryFiles:
                         key: ObjectKey | None = parse_key(path.relative_to(self.root).as_posix())
                     except IdentityError:
                         key = None
-                    yield ScannedFile(path, key, stat.st_size, stat.st_mtime_ns)
+                    yield ScannedFile(path, key, stat.st_size, max(stat.st_atime_ns, stat.st_mtime_ns))
 
     def write_temporary(self, parts: Parts) -> Path:
         """Write and sync a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
@@ -214,6 +215,8 @@ class DirectoryFiles:
         try:
             stat = os.fstat(fd)
             stamp = (stat.st_ino, stat.st_size, stat.st_mtime_ns)
+            with suppress(OSError):  # Eviction needs the access time after a restart, but most mounts do not keep it.
+                os.utime(fd, ns=(time.time_ns(), stat.st_mtime_ns))
             if stat.st_size == 0:
                 return MappedFile(None, memoryview(b""), stamp)
             mapping = mmap.mmap(fd, stat.st_size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE)

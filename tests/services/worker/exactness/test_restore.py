@@ -6,9 +6,11 @@ import asyncio
 
 import pytest
 
+from segue.continuation.chain import CHUNK_TOKENS
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
-from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
+from tests.services.worker.exactness.model_worker import ModelWorker, Turn, load_once, run_worker
+from tests.support.engines import DEVICE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -51,6 +53,32 @@ async def test_from_a_local_tier_after_eviction(tier: Tier, folder, stores, prom
             gets = worker.storage.tiers.store.counts.transfers["read"]
             await restore(worker, first, chain, tier)
             assert worker.storage.tiers.store.counts.transfers["read"] == gets
+
+
+@pytest.mark.parametrize("tier", [Tier.RAM, Tier.SSD], ids=["ram", "ssd"])
+async def test_from_a_local_tier_that_another_tenant_floods(
+    tier: Tier, folder, stores, text, restore, tmp_path
+) -> None:
+    size = 8 * CHUNK_TOKENS * load_once(folder, DEVICE, "float32").identity.layout.bytes_per_token
+    settings = {"ram_bytes": size} if tier is Tier.RAM else {"chunk_dir": tmp_path, "chunk_dir_cap": size}
+
+    async def flood(worker: ModelWorker) -> None:
+        (local,) = worker.storage.tiers.local.tiers
+        written = local.counts.transferred_bytes
+        goal = written["write"] + 2 * size
+        while written["write"] < goal:
+            await worker.wait_until_stored(await worker.submit(text.prompt(1_030), 1, tenant_salt="f1" * 32))
+        assert local.occupancy().evicted_objects
+        await worker.evict_all()
+
+    async with run_worker(folder, stores, **settings) as worker:
+        first, chain = await store_turn(worker, text.prompt(481))
+        await flood(worker)
+        await restore(worker, first, chain, tier)
+    if tier is Tier.SSD:
+        async with run_worker(folder, stores, **settings) as worker:
+            await flood(worker)
+            await restore(worker, first, chain, tier)
 
 
 async def test_from_ssd_after_recomputing_stored_chunks(folder, stores, prompts, restore, tmp_path) -> None:
