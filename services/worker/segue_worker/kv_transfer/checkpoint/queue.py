@@ -13,9 +13,11 @@ A checkpoint is *settled* when its chunk is durable or dropped, which can happen
 The *write policy* matters when the object store cannot keep up. A chunk is *reused* if it appears in the prompt of a
 request that arrives after the chunk was first enqueued.
 
-- Reused chunks are captured and uploaded first. Otherwise the oldest goes first, so parents precede their children.
+- Tenants take turns to capture and to upload a chunk.
+- A tenant's reused chunks go first. Otherwise its oldest goes first, so parents precede their children.
 - Reused chunks may wait several times as long before they time out.
-- A full queue makes room by dropping the end of the oldest prefix that was not reused.
+- A full queue makes room at the expense of the tenant with the longest backlog, by dropping the end of its oldest
+  prefix that was not reused. To admit another tenant's chunk, it drops a reused one if it must.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import count
 from operator import attrgetter
 
 from cachetools import LRUCache
@@ -99,6 +102,14 @@ class Checkpoint:
         return self.stage is Stage.SETTLED
 
 
+@dataclass(slots=True)
+class _Backlog:
+    """One tenant's checkpoints by hash, oldest first, and its place in the line for capture and for upload."""
+
+    turns: dict[Stage, int]
+    checkpoints: dict[str, Checkpoint] = field(default_factory=dict)
+
+
 class CheckpointQueue:
     """Up to `max_pending` checkpoints in order of arrival. `groups` names all layer groups of the model."""
 
@@ -106,6 +117,9 @@ class CheckpointQueue:
         self._max_pending = max_pending
         self._groups = frozenset(groups)
         self._pending: dict[str, Checkpoint] = {}
+        self._backlogs: dict[str, _Backlog] = {}
+        self._turns = count()
+        self._offered: dict[Stage, Checkpoint] = {}
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
@@ -125,26 +139,34 @@ class CheckpointQueue:
         parent = self._pending.get(token_range.parent)
         is_orphan = parent is None and token_range.parent in self._dropped_hashes
         reused = token_range.hash in self._reused_hashes
-        displaced = [] if is_orphan else self._make_room(parent, for_reused=reused)
+        displaced = [] if is_orphan else self._make_room(token_range.owner, parent, for_reused=reused)
         if is_orphan or len(self._pending) >= self._max_pending:
             self._mark_dropped(token_range.hash)
             return [Settlement(token_range, Outcome.ORPHAN if is_orphan else Outcome.QUEUE_FULL)]
         self._dropped_hashes.pop(token_range.hash, None)
         checkpoint = self._pending[token_range.hash] = Checkpoint([token_range], now, reused)
+        if token_range.owner not in self._backlogs:
+            turns = dict.fromkeys((Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD), next(self._turns))
+            self._backlogs[token_range.owner] = _Backlog(turns)
+        self._backlogs[token_range.owner].checkpoints[token_range.hash] = checkpoint
         if parent is not None:
             parent.children.append(checkpoint)
         return displaced
 
-    def _make_room(self, parent: Checkpoint | None, *, for_reused: bool) -> list[Settlement]:
-        """If the queue is full, drop one chunk. Only a reused chunk displaces one that is not yet in RAM and on SSD."""
+    def _make_room(self, owner: str, parent: Checkpoint | None, *, for_reused: bool) -> list[Settlement]:
+        """If the queue is full, drop one chunk of the tenant with the longest backlog, or else one of `owner`."""
         if len(self._pending) < self._max_pending:
             return []
-        stages = (Stage.AWAITING_UPLOAD, *(_BEFORE_CAPTURE if for_reused else ()))
-        for checkpoint in self._pending.values():
-            expendable = not checkpoint.reused and checkpoint.stage in stages and checkpoint is not parent
-            if expendable and all(child.settled for child in checkpoint.children):
-                return self.settle(checkpoint, Outcome.QUEUE_FULL)
-        return []
+        own = self._backlogs[owner].checkpoints if owner in self._backlogs else {}
+        longest = max((backlog.checkpoints for backlog in self._backlogs.values()), key=len)
+        if len(longest) > len(own) + 1:
+            ends = _prefix_ends(longest.values(), (Stage.AWAITING_UPLOAD, *_BEFORE_CAPTURE))
+            victim = min(ends, key=attrgetter("reused"), default=None)
+        else:
+            # Within a tenant, only a reused chunk displaces one that is not yet in RAM and on SSD.
+            ends = _prefix_ends(own.values(), (Stage.AWAITING_UPLOAD, *(_BEFORE_CAPTURE if for_reused else ())))
+            victim = next((end for end in ends if not end.reused and end is not parent), None)
+        return [] if victim is None else self.settle(victim, Outcome.QUEUE_FULL)
 
     @property
     def all_durable(self) -> bool:
@@ -192,7 +214,16 @@ class CheckpointQueue:
         return self._most_urgent(Stage.AWAITING_UPLOAD)
 
     def _most_urgent(self, stage: Stage) -> Checkpoint | None:
-        return max(self._in_stage(stage), key=attrgetter("reused"), default=None)  # Ties go to the oldest.
+        # The caller may lack the memory to start what it was offered. A turn ends only once the chunk has moved on.
+        offered = self._offered.pop(stage, None)
+        if offered and offered.stage is not stage and (served := self._backlogs.get(offered.range.owner)):
+            served.turns[stage] = next(self._turns)
+        for backlog in sorted(self._backlogs.values(), key=lambda backlog: backlog.turns[stage]):
+            waiting = (checkpoint for checkpoint in backlog.checkpoints.values() if checkpoint.stage is stage)
+            if urgent := max(waiting, key=attrgetter("reused"), default=None):  # Ties go to the oldest.
+                self._offered[stage] = urgent
+                return urgent
+        return None
 
     def start_publish(self, max_chunks: int) -> list[Checkpoint]:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
@@ -242,6 +273,10 @@ class CheckpointQueue:
                 continue
             checkpoint.stage = Stage.SETTLED
             del self._pending[checkpoint.range.hash]
+            backlog = self._backlogs[checkpoint.range.owner]
+            del backlog.checkpoints[checkpoint.range.hash]
+            if not backlog.checkpoints:
+                del self._backlogs[checkpoint.range.owner]
             settlements += (Settlement(token_range, outcome) for token_range in checkpoint.ranges)
             if outcome.durable:
                 self._durable_hashes[checkpoint.range.hash] = None
@@ -258,3 +293,10 @@ class CheckpointQueue:
 
     def _in_stage(self, stage: Stage) -> Iterator[Checkpoint]:
         return (checkpoint for checkpoint in self._pending.values() if checkpoint.stage is stage)
+
+
+def _prefix_ends(checkpoints: Iterable[Checkpoint], stages: Collection[Stage]) -> Iterator[Checkpoint]:
+    """Yield the checkpoints in one of `stages` that can be dropped without orphaning another."""
+    for checkpoint in checkpoints:
+        if checkpoint.stage in stages and all(child.settled for child in checkpoint.children):
+            yield checkpoint

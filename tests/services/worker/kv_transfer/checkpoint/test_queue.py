@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -13,10 +14,10 @@ from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueu
 GROUPS = frozenset({"full", "windowed"})
 
 
-def chunk(path: str, sequence: int = 1) -> CheckpointRange:
+def chunk(path: str, sequence: int = 1, owner: str = "owner") -> CheckpointRange:
     """Make a range whose hash is its path in the prefix tree, so that "ab" is the parent of "abb"."""
     end = 256 * len(path)
-    return CheckpointRange(sequence, AssignmentId("r", 1), "model", "owner", path[:-1], path, end - 256, end, False, ())
+    return CheckpointRange(sequence, AssignmentId("r", 1), "model", owner, path[:-1], path, end - 256, end, False, ())
 
 
 def enqueue(queue: CheckpointQueue, path: str) -> list[Outcome]:
@@ -40,7 +41,7 @@ class QueueMachine(RuleBasedStateMachine):
     @rule(path=st.text("ab", min_size=1, max_size=5), sequence=st.integers(1, 3))
     def enqueue_sequence(self, path, sequence):
         for length in range(1, len(path) + 1):
-            self.enqueued.append(chunk(path[:length], sequence))
+            self.enqueued.append(chunk(path[:length], sequence, owner=path[0]))
             self.settled += self.queue.enqueue(self.enqueued[-1], self.now)
 
     @rule(seconds=st.floats(0, 5))
@@ -51,7 +52,7 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule(path=st.text("ab", min_size=1, max_size=3))
     def evict(self, path):
-        self.settled += self.queue.drop_evicted(chunk(path))
+        self.settled += self.queue.drop_evicted(chunk(path, owner=path[0]))
 
     @rule(limit=st.integers(1, 5), stored_chunks=st.integers(0, 5), unavailable=st.booleans())
     def look_up(self, limit, stored_chunks, unavailable):
@@ -181,3 +182,39 @@ def test_only_the_shared_part_of_a_prompt_is_reused_and_times_out_last():
     enqueue(queue, "ab")
     assert [checkpoint.range.hash for checkpoint in queue.overdue(61, 60)] == ["aa", "ab"]
     assert len(queue.overdue(301, 60)) == 3
+
+
+def flooded_queue(max_pending: int, stage: Stage, *, reused: bool) -> CheckpointQueue:
+    """Return a queue in which one tenant has a prefix of six chunks."""
+    queue = CheckpointQueue(max_pending, GROUPS)
+    for length in range(1, 7):
+        queue.enqueue(chunk("f" * length, owner="flood"), 0.0)
+    for checkpoint in queue.pending():
+        checkpoint.stage, checkpoint.reused = stage, reused
+    return queue
+
+
+@pytest.mark.parametrize("reused", [False, True])
+@pytest.mark.parametrize("stage", [Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD])
+def test_a_full_queue_makes_room_at_the_expense_of_the_longest_backlog(stage: Stage, reused: bool):
+    queue = flooded_queue(6, stage, reused=reused)
+    assert [queue.enqueue(chunk(path), 0.0)[0].range.hash for path in ("a", "aa")] == ["ffffff", "fffff"]
+    for checkpoint in queue.pending()[-2:]:
+        checkpoint.stage = Stage.AWAITING_UPLOAD
+    for path in "ghijklmn":
+        assert {dropped.range.owner for dropped in queue.enqueue(chunk(path, owner="flood"), 0.0)} == {"flood"}
+
+
+@pytest.mark.parametrize("stage", [Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD])
+def test_tenants_take_turns(stage: Stage):
+    queue = flooded_queue(10, stage, reused=True)
+    for path in ("a", "aa"):
+        enqueue(queue, path)
+        queue.pending()[-1].stage = stage
+    take = queue.next_to_capture if stage is Stage.AWAITING_CAPTURE else queue.next_to_upload
+    order = []
+    while (checkpoint := take()) is not None:
+        assert take() is checkpoint, "a chunk that could not start must keep its turn"
+        checkpoint.stage = Stage.UPLOADED
+        order.append(checkpoint.range.hash)
+    assert order == ["f", "a", "ff", "aa", "fff", "ffff", "fffff", "ffffff"]
