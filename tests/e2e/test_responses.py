@@ -19,7 +19,7 @@ from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_segue
 from tests.support.deployment import Deployment
 
-OTHER_TENANT = "other"
+OTHER_TENANT, LIMITED_TENANT = "other", "limited"
 
 
 def client(base_url: str, tenant: str = DEFAULT_TENANT) -> openai.AsyncOpenAI:
@@ -58,11 +58,12 @@ async def assert_not_found(api: openai.AsyncOpenAI, response: Any) -> None:
 
 @pytest.fixture(scope="module")
 async def replica(shared_deployment: Deployment, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
-    """The URL of a second ingress, which has API keys for two tenants."""
+    """The URL of a second ingress, which has API keys for three tenants."""
     cluster, address = shared_deployment.cluster, ServiceAddress.allocate()
-    keys = {f"sha256:{hashlib.sha256(name.encode()).hexdigest()}": name for name in (DEFAULT_TENANT, OTHER_TENANT)}
+    tenants = (DEFAULT_TENANT, OTHER_TENANT, LIMITED_TENANT)
+    keys = {f"sha256:{hashlib.sha256(name.encode()).hexdigest()}": name for name in tenants}
     keys_file = tmp_path_factory.mktemp("replica") / "keys.json"
-    keys_file.write_text(json.dumps({"keys": keys}))
+    keys_file.write_text(json.dumps({"keys": keys, "limits": {LIMITED_TENANT: {"stored_response_bytes": 100}}}))
     settings = {
         "routers": cluster.router_target,
         "catalog": cluster.catalog_target,
@@ -116,6 +117,26 @@ async def test_tenants_are_isolated_and_purged_separately(deployment: Deployment
         assert result.code == 0 and "response" in result.output, result.output
         await assert_not_found(other, purged)
         await default.responses.retrieve(kept.id)
+
+
+async def test_a_tenant_at_its_storage_quota_is_refused_until_it_deletes(deployment: Deployment, replica: str) -> None:
+    async with client(replica, LIMITED_TENANT) as limited, client(replica) as default:
+        # Each of these passes the check at its start, unless another one has already finished.
+        results = await asyncio.gather(*(create(limited, "hi") for _ in range(3)), return_exceptions=True)
+        answered = [result for result in results if not isinstance(result, openai.RateLimitError)]
+        (stored,) = [response for response in answered if response.store]
+        assert all("quota of 100 bytes" in other.segue["not_stored"] for other in answered if other is not stored)
+
+        with pytest.raises(openai.RateLimitError, match="store: false") as refusal:
+            await create(limited, "more", previous_response_id=stored.id, stream=True)
+        assert refusal.value.code == "insufficient_quota"
+        assert refusal.value.response.headers["x-should-retry"] == "false"
+        assert (await limited.responses.retrieve(stored.id)).output_text == stored.output_text
+        assert (await create(limited, "more", previous_response_id=stored.id, store=False)).status == "completed"
+        assert (await create(default, "hi")).store
+
+        await limited.responses.delete(stored.id)
+        assert (await create(limited, "hi")).store
 
 
 @pytest.mark.slow

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import asdict, astuple, replace
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
+from pydantic import ByteSize, TypeAdapter
 from rich.console import Console
 from rich.table import Column, Table
 
@@ -30,7 +31,7 @@ from segue_ingress.tenants.keys_file import (
 _DEFAULT_FILE = Path("keys.toml")
 _ID_DIGITS = 12  # A key's id is the start of its digest.
 
-app = typer.Typer(no_args_is_help=True, help="Create and revoke API keys, and set the tenants' rate limits.")
+app = typer.Typer(no_args_is_help=True, help="Create and revoke API keys, and set the tenants' limits.")
 
 File = Annotated[
     Path, typer.Option("--file", "-f", metavar="FILE", envvar="SEGUE_INGRESS_KEYS_FILE", help="The keys file.")
@@ -65,10 +66,11 @@ def list_keys(file: File = _DEFAULT_FILE, as_json: Json = False) -> None:
     if as_json:
         print_json([{"tenant": name, "keys": ids, **asdict(content.limits_of(name))} for name, ids in key_ids.items()])
         return
-    numbers = (Column(title, justify="right", no_wrap=True) for title in ("requests/min", "tokens/min", "concurrent"))
+    titles = ("requests/min", "tokens/min", "concurrent", "storage")
+    numbers = (Column(title, justify="right", no_wrap=True) for title in titles)
     table = Table(Column("tenant", overflow="fold"), Column("keys", no_wrap=True), *numbers, box=None, pad_edge=False)
     for tenant, ids in key_ids.items():
-        table.add_row(tenant, "\n".join(ids) or "none", *map(_format_limit, astuple(content.limits_of(tenant))))
+        table.add_row(tenant, "\n".join(ids) or "none", *_format_limits(content.limits_of(tenant)).values())
     Console(markup=False, emoji=False).print(table)
 
 
@@ -105,22 +107,27 @@ def limit(
     requests_per_minute: Annotated[str | None, typer.Option(metavar="N|none", help="Generation requests.")] = None,
     tokens_per_minute: Annotated[str | None, typer.Option(metavar="N|none", help="Prompt and output tokens.")] = None,
     concurrent_requests: Annotated[str | None, typer.Option(metavar="N|none", help="Running requests.")] = None,
+    stored_response_bytes: Annotated[
+        str | None, typer.Option(metavar="SIZE|none", help="Stored responses in the whole cluster, such as 500GiB.")
+    ] = None,
     file: File = _DEFAULT_FILE,
 ) -> None:
-    """Set a tenant's limits per ingress replica. An omitted limit is unchanged, and `none` removes one."""
+    """Set a tenant's limits. Rates are per ingress replica. An omitted limit is unchanged, and `none` removes one."""
     options = {
         "requests_per_minute": requests_per_minute,
         "tokens_per_minute": tokens_per_minute,
         "concurrent_requests": concurrent_requests,
     }
     changes = {name: _parse_limit(value) for name, value in options.items() if value is not None}
+    if stored_response_bytes is not None:
+        changes["stored_response_bytes"] = _parse_size(stored_response_bytes)
     if not changes:
-        fail("give --requests-per-minute, --tokens-per-minute or --concurrent-requests")
+        fail("give --requests-per-minute, --tokens-per-minute, --concurrent-requests or --stored-response-bytes")
     with _reporting_errors(file), edit(file) as draft:
         if tenant not in draft.keys.values() and tenant not in draft.limits:
             fail(f"{file} has no tenant {tenant!r}: add it with `segue keys create`")
         limits = draft.limits[tenant] = replace(draft.limits.get(tenant, Limits()), **changes)
-    summary = ", ".join(f"{_format_limit(value)} {name.replace('_', ' ')}" for name, value in asdict(limits).items())
+    summary = ", ".join(f"{text} {name.replace('_', ' ')}" for name, text in _format_limits(limits).items())
     _report(f"Limits of {tenant}: {summary}.")
 
 
@@ -131,13 +138,26 @@ def _matches(argument: str, digest: str) -> bool:
 def _parse_limit(value: str) -> int | None:
     if value == "none":
         return None
-    if not re.fullmatch(r"[0-9]{1,13}", value) or not 1 <= int(value) <= MAX_LIMIT:
+    if not re.fullmatch(r"[0-9]{1,16}", value) or not 1 <= int(value) <= MAX_LIMIT:
         fail(f"{value!r} is not a limit: give a whole number from 1 to {MAX_LIMIT:,}, or `none`")
     return int(value)
 
 
-def _format_limit(value: int | None) -> str:
-    return "unlimited" if value is None else f"{value:,}"
+def _parse_size(value: str) -> int | None:
+    if value == "none":
+        return None
+    size = 0
+    with suppress(ValueError, OverflowError):
+        size = int(TypeAdapter(ByteSize).validate_python(value))
+    if not 1 <= size <= MAX_LIMIT:
+        fail(f"{value!r} is not a size: give one from 1B to 1PB, such as 500GiB, or `none` for the ingress's default")
+    return size
+
+
+def _format_limits(limits: Limits) -> dict[str, str]:
+    texts = {name: "unlimited" if value is None else f"{value:,}" for name, value in asdict(limits).items()}
+    size = limits.stored_response_bytes
+    return texts | {"stored_response_bytes": "default" if size is None else ByteSize(size).human_readable()}
 
 
 @contextmanager

@@ -83,6 +83,7 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/ListDecisions": _READERS,
     "/segue.v1.Catalog/GetDecision": _READERS,
     "/segue.v1.Catalog/PutResponse": {Role.INGRESS},
+    "/segue.v1.Catalog/GetResponseUsage": {Role.INGRESS},
     "/segue.v1.Catalog/GetResponse": {Role.INGRESS},
     "/segue.v1.Catalog/DeleteResponse": {Role.INGRESS},
 }

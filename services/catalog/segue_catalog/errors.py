@@ -240,3 +240,15 @@ class UnknownResponseError(ServiceError):
         super().__init__(
             f"response {response_id} is not stored", remedy="check the id; responses are kept for `response_days`"
         )
+
+
+class QuotaExceededError(ServiceError):
+    """The owner's stored responses have reached its quota."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self, used_bytes: int, quota_bytes: int) -> None:
+        super().__init__(
+            f"stored responses take {used_bytes} bytes, and the quota is {quota_bytes}",
+            remedy="delete responses, or raise `stored_response_bytes`",
+        )

@@ -1,8 +1,8 @@
 """Store the responses of `/v1/responses` in the bucket, so that any ingress can continue a conversation.
 
 Each response is one object, `responses/<owner>/<id>`: the BLAKE3-256 hash of a serialized `StoredResponse`, followed
-by that message. Its body belongs to the ingress and is not interpreted here. Objects never refer to each other and
-have no record in etcd, so they can be deleted in any order and survive the loss of etcd.
+by that message. Its body belongs to the ingress and is not interpreted here. Objects never refer to each other, and
+etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from blake3 import blake3
 
 from segue.contracts.v1 import responses_pb2
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
-from segue_catalog.errors import InvalidRequestError, UnknownResponseError
+from segue_catalog.errors import InvalidRequestError, QuotaExceededError, UnknownResponseError
+from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.facts.validation import check_at_most, check_owner
 
 log = get_logger(__name__)
@@ -27,48 +29,69 @@ _HASH_BYTES = 32
 
 
 class ResponseStore:
-    """Implements PutResponse, GetResponse and DeleteResponse.
+    """Implements PutResponse, GetResponse, DeleteResponse and GetResponseUsage.
 
     Every method can raise `InvalidRequestError` or `StoreError`.
 
     Args:
         store: The bucket.
+        response_bytes: Counts each tenant's bytes.
         retention_ms: How long a response can be read after it was stored. Zero disables storing.
         now_ms: Returns the Unix time in milliseconds.
     """
 
-    def __init__(self, store: AsyncS3Client, retention_ms: int, *, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, store: AsyncS3Client, response_bytes: ResponseBytes, retention_ms: int, *, now_ms: Callable[[], int]
+    ) -> None:
         self._store = store
+        self._bytes = response_bytes
         self._retention_ms = retention_ms
         self._now_ms = now_ms
 
     async def put(self, request: responses_pb2.PutResponseRequest) -> responses_pb2.PutResponseResponse:
+        """Store a response, or raise `QuotaExceededError`. The response that crosses the quota is still stored."""
         key, body = _object_key(request.owner, request.id), request.body
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
         record = responses_pb2.StoredResponse(key=key, stored_ms=self._now_ms(), body=body).SerializeToString()
-        await self._store.put(key, blake3(record).digest() + record)
+        data = blake3(record).digest() + record
+        # Counting comes first, so that concurrent calls cannot all claim the same free space.
+        used_bytes = await self._bytes.add(request.owner, len(data))
+        try:
+            if 0 < request.quota_bytes <= used_bytes:
+                raise QuotaExceededError(used_bytes, request.quota_bytes)
+            await self._store.put(key, data)
+        except (QuotaExceededError, StoreError):
+            await self._bytes.add(request.owner, -len(data))
+            raise
         return responses_pb2.PutResponseResponse(stored=True)
 
     async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
         """Return a response's body, or raise `UnknownResponseError`."""
-        stored = await self._read(_object_key(request.owner, request.id))
-        if stored is None:
+        key = _object_key(request.owner, request.id)
+        data = await self._store.read(key)
+        if data is None or (stored := self._decode(key, data)) is None:
             raise UnknownResponseError(request.id)
         return responses_pb2.GetResponseResponse(body=stored.body)
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         key = _object_key(request.owner, request.id)
-        existed = await self._read(key) is not None
-        await self._store.remove(key)  # An expired or corrupt object still holds the tenant's text.
-        return responses_pb2.DeleteResponseResponse(removed=existed)
-
-    async def _read(self, key: str) -> responses_pb2.StoredResponse | None:
-        """Return the response under `key`, unless it is missing, corrupt or expired."""
         data = await self._store.read(key)
         if data is None:
-            return None
+            return responses_pb2.DeleteResponseResponse(removed=False)
+        await self._store.remove(key)  # An expired or corrupt object still holds the tenant's text.
+        await self._bytes.subtract_deleted(request.owner, request.id, len(data))
+        return responses_pb2.DeleteResponseResponse(removed=self._decode(key, data) is not None)
+
+    async def usage(self, request: responses_pb2.GetResponseUsageRequest) -> responses_pb2.GetResponseUsageResponse:
+        check_owner(request.owner)
+        # If nothing is stored, older responses must not get a request refused.
+        used_bytes = await self._bytes.add(request.owner, 0) if self._retention_ms else 0
+        return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
+
+    def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
+        """Return the response in the object `key`, unless it is corrupt or expired."""
         digest, record = data[:_HASH_BYTES], data[_HASH_BYTES:]
         stored = responses_pb2.StoredResponse.FromString(record) if blake3(record).digest() == digest else None
         if stored is None or stored.key != key:

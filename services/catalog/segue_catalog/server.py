@@ -26,6 +26,7 @@ from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
 from segue_catalog.facts.removals import RemovalWatcher
+from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
 from segue_catalog.facts.workers import WorkerRegistrar
@@ -81,7 +82,7 @@ def create_servicer(
         collector=Collector(
             etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
         ),
-        responses=ResponseStore(store, response_ms, now_ms=now_ms),
+        responses=ResponseStore(store, ResponseBytes(etcd, keys), response_ms, now_ms=now_ms),
         decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),
     )
 

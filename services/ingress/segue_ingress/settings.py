@@ -96,6 +96,12 @@ class IngressSettings(ServiceSettings):
         ge=1 << 20,
         description="Memory for the bodies and prompts of all requests in flight; further requests get 429",
     )
+    stored_response_bytes: Annotated[ByteSize, LIMITS] = Field(
+        ByteSize(256 << 30),
+        ge=1,
+        le=10**15,
+        description="Bucket space for each tenant's stored responses, unless the keys file sets the tenant's own",
+    )
     output_slice_tokens: Annotated[int, LIMITS] = Field(
         1_024, ge=1, description="Output tokens for which KV cache is reserved at a time; longer answers run in slices"
     )

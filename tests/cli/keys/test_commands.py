@@ -69,6 +69,8 @@ def test_limits_change_one_at_a_time() -> None:
     assert load().limits == {"a@example.org": Limits(5, 100, None), "bob": Limits(None, 100, 2)}
     keys("limit bob --tokens-per-minute none --concurrent-requests none")
     assert list(load().limits) == ["a@example.org"]
+    keys("limit bob --stored-response-bytes 2TiB")
+    assert load().limits["bob"] == Limits(stored_response_bytes=2 << 40)
 
 
 @pytest.mark.parametrize("heading", ["", "[keys]\n"])
@@ -94,6 +96,7 @@ def test_a_symlink_is_followed() -> None:
         ("revoke --tenant bob", "no key of tenant 'bob'"),
         ("limit bob --tokens-per-minute 1", "no tenant 'bob'"),
         ("limit alice --tokens-per-minute 0", "not a limit"),
+        ("limit alice --stored-response-bytes lots", "not a size"),
         ("limit alice", "give --requests-per-minute"),
         ("list --file other.toml", "segue keys create"),
         ("create bob --file keys.toml/nested", "cannot be written"),

@@ -1,10 +1,18 @@
-"""Stored responses: isolation between owners, retention, purge and corruption."""
+"""Stored responses: isolation between owners, quotas, retention, purge and corruption."""
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import patch
+
+import grpc
 import pytest
 
 from segue.contracts.v1 import maintenance_pb2, responses_pb2
+from segue.s3.errors import StoreUnavailableError
+from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.etcd.transaction import DeletePrefix
+from segue_catalog.facts import response_bytes
 from segue_catalog.responses import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
@@ -26,6 +34,27 @@ async def get(catalog: RunningCatalog, owner: str = OWNER) -> bytes:
 
 async def delete(catalog: RunningCatalog, owner: str = OWNER) -> bool:
     return (await catalog.stub.DeleteResponse(responses_pb2.DeleteResponseRequest(owner=owner, id=ID))).removed
+
+
+async def fill(catalog: RunningCatalog, number: int, owner: str = OWNER) -> bool:
+    """Try to store a response of 1 kB, of which the fifth crosses the quota."""
+    request = responses_pb2.PutResponseRequest(
+        owner=owner, id=f"resp_{number:032x}", body=bytes(1_000), quota_bytes=5_000
+    )
+    try:
+        return (await catalog.stub.PutResponse(request)).stored
+    except grpc.aio.AioRpcError as error:
+        if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED:
+            raise
+        return False
+
+
+async def usage(catalog: RunningCatalog, owner: str = OWNER) -> int:
+    return (await catalog.stub.GetResponseUsage(responses_pb2.GetResponseUsageRequest(owner=owner))).used_bytes
+
+
+async def bucket_bytes(catalog: RunningCatalog, owner: str = OWNER) -> int:
+    return sum([listed.size async for page in catalog.store.list(f"responses/{owner}/") for listed in page])
 
 
 async def test_only_the_owner_can_read_and_delete(catalog: RunningCatalog) -> None:
@@ -100,3 +129,79 @@ async def test_an_id_cannot_name_another_object(catalog: RunningCatalog, respons
 
 async def test_the_size_of_a_response_is_bounded(catalog: RunningCatalog) -> None:
     assert await invalid_field(put(catalog, body=bytes(MAX_BODY_BYTES + 1))) == "size of body"
+
+
+async def test_a_quota_holds_across_concurrent_calls_catalogs_and_restarts(catalog: RunningCatalog) -> None:
+    async with catalog.second_instance() as second:
+        stored = await asyncio.gather(*(fill((catalog, second)[number % 2], number) for number in range(60)))
+    assert sum(stored) == len(await catalog.objects()) == 5
+    async with catalog.second_instance() as restarted:
+        with patch.object(restarted.store, "list", side_effect=AssertionError):
+            assert await usage(restarted) == await bucket_bytes(catalog)
+            assert not await fill(restarted, 100) and await fill(restarted, 100, OTHER_OWNER)
+    async with catalog.second_instance(response_days=0) as disabled:
+        assert await usage(disabled) == 0
+
+
+async def test_concurrent_deletions_give_the_bytes_back_once(catalog: RunningCatalog) -> None:
+    await put(catalog, body=bytes(5_000))
+    assert await fill(catalog, 0, OTHER_OWNER) and not await fill(catalog, 0)
+    await put(catalog, response_id="resp_" + "2" * 32)
+    all_have_read, remove = asyncio.Barrier(4), catalog.store.remove
+
+    async def remove_together(key: str) -> None:
+        await all_have_read.wait()
+        await remove(key)
+
+    async with catalog.second_instance() as second:
+        with (
+            patch.object(catalog.store, "remove", remove_together),
+            patch.object(second.store, "remove", remove_together),
+        ):
+            assert all(await asyncio.gather(*(delete(instance) for instance in 2 * (catalog, second))))
+    assert 0 < await usage(catalog) == await bucket_bytes(catalog)
+    assert await fill(catalog, 0)
+
+
+async def test_purge_and_retention_give_the_bytes_back(catalog: RunningCatalog) -> None:
+    await put(catalog)
+    await put(catalog, OTHER_OWNER)
+    await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER)))
+    catalog.clock.advance(31 * DAY_MS)
+    await catalog.collect(dry_run=True)
+    assert await usage(catalog) == 0 < await usage(catalog, OTHER_OWNER)
+    await catalog.collect()
+    assert await usage(catalog, OTHER_OWNER) == 0
+    assert not [page async for page in catalog.etcd.scan(catalog.keys.response_counts)]
+
+
+async def test_collection_counts_unknown_responses_and_those_that_its_listing_missed(catalog: RunningCatalog) -> None:
+    await put(catalog)
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.response_counts)])
+    assert await usage(catalog) == 0
+    list_objects = catalog.store.list
+
+    async def list_then_store(prefix: str):
+        async for page in list_objects(prefix):
+            yield page
+        if prefix == "responses/":
+            await fill(catalog, 0)
+
+    with patch.object(catalog.store, "list", list_then_store):
+        await catalog.collect()
+    assert len(await catalog.objects()) == 2 and await usage(catalog) == await bucket_bytes(catalog)
+
+
+async def test_a_failed_write_is_not_counted(catalog: RunningCatalog) -> None:
+    with patch.object(catalog.store, "put", side_effect=StoreUnavailableError("s3", "down")):
+        await expect_error(put(catalog), "UNAVAILABLE")
+    assert await usage(catalog) == 0
+
+
+async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response_bytes, "_OUTAGE_PAUSE_S", 0.0)
+    assert await fill(catalog, 0)
+    with patch.object(catalog.etcd, "transact", side_effect=EtcdUnavailableError("etcd", "down")):
+        assert [await fill(catalog, number) for number in range(1, 7)] == 4 * [True] + 2 * [False]
+    async with catalog.second_instance() as second:
+        assert await usage(catalog) == await usage(second) == await bucket_bytes(catalog)

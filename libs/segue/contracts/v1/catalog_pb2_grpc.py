@@ -183,6 +183,11 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.FromString,
                 _registered_method=True)
+        self.GetResponseUsage = channel.unary_unary(
+                '/segue.v1.Catalog/GetResponseUsage',
+                request_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
+                _registered_method=True)
 
 
 class CatalogServicer:
@@ -394,8 +399,8 @@ class CatalogServicer:
     def PutResponse(self, request, context):
         """Stored responses (responses.proto)
 
-        PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. This
-        call and the next two do not use etcd.
+        PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. It
+        fails with RESOURCE_EXHAUSTED if the owner has used up its quota. This call and the next three work without etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -410,6 +415,13 @@ class CatalogServicer:
 
     def DeleteResponse(self, request, context):
         """DeleteResponse deletes one of an owner's responses if it exists.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetResponseUsage(self, request, context):
+        """GetResponseUsage returns the size of an owner's stored responses, without listing them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -557,6 +569,11 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.DeleteResponse,
                     request_deserializer=segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.FromString,
                     response_serializer=segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.SerializeToString,
+            ),
+            'GetResponseUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetResponseUsage,
+                    request_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1320,6 +1337,33 @@ class Catalog:
             '/segue.v1.Catalog/DeleteResponse',
             segue_dot_v1_dot_responses__pb2.DeleteResponseRequest.SerializeToString,
             segue_dot_v1_dot_responses__pb2.DeleteResponseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetResponseUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/GetResponseUsage',
+            segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
+            segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -15,14 +15,16 @@ class StoredResponse(_message.Message):
     def __init__(self, key: _Optional[str] = ..., stored_ms: _Optional[int] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class PutResponseRequest(_message.Message):
-    __slots__ = ("owner", "id", "body")
+    __slots__ = ("owner", "id", "body", "quota_bytes")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     owner: str
     id: str
     body: bytes
-    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
+    quota_bytes: int
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ..., quota_bytes: _Optional[int] = ...) -> None: ...
 
 class PutResponseResponse(_message.Message):
     __slots__ = ("stored",)
@@ -57,3 +59,15 @@ class DeleteResponseResponse(_message.Message):
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     removed: bool
     def __init__(self, removed: _Optional[bool] = ...) -> None: ...
+
+class GetResponseUsageRequest(_message.Message):
+    __slots__ = ("owner",)
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    def __init__(self, owner: _Optional[str] = ...) -> None: ...
+
+class GetResponseUsageResponse(_message.Message):
+    __slots__ = ("used_bytes",)
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    used_bytes: int
+    def __init__(self, used_bytes: _Optional[int] = ...) -> None: ...

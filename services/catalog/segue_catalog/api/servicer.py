@@ -238,3 +238,9 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     ) -> responses_pb2.DeleteResponseResponse:
         with rpc_scope(self.metrics, "DeleteResponse"):
             return await self.responses.delete(request)
+
+    async def GetResponseUsage(
+        self, request: responses_pb2.GetResponseUsageRequest, context: Any
+    ) -> responses_pb2.GetResponseUsageResponse:
+        with rpc_scope(self.metrics, "GetResponseUsage"):
+            return await self.responses.usage(request)

@@ -5,6 +5,7 @@
 - SSD copies: `replicas` (where copies are) and `removals` (the copies that workers must delete).
 - Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
 - Routing history: `decisions`.
+- Storage quotas: `response_bytes`.
 
 All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retried writes.
 Any public method can raise `InvalidRequestError` or `EtcdError`, and a write can raise `ContendedError`.

@@ -13,6 +13,8 @@
     garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
     directories/<volume>                       last day a worker had the volume           7 days unclaimed
     retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
+    response-bytes/<owner>                     JSON {used, written}                       while it has responses
+    deleted-responses/<owner>/<id>             empty                                      lease
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
     buckets/<name>                             the bucket's ownership marker              permanent
     locks/collection                           the process that is collecting garbage     lease
@@ -107,6 +109,16 @@ class Keys:
     @property
     def retentions(self) -> bytes:
         return self._join("retentions", "")
+
+    def response_count(self, owner: str) -> bytes:
+        return self._join("response-bytes", owner)
+
+    @property
+    def response_counts(self) -> bytes:
+        return self._join("response-bytes", "")
+
+    def deleted_response(self, owner: str, response_id: str) -> bytes:
+        return self._join("deleted-responses", owner, response_id)
 
     def decision(self, day: str, batch: str) -> bytes:
         return self._join("decisions", day, batch)

@@ -17,6 +17,11 @@ from segue_ingress.inference.events import Json
 from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, function_name
 from segue_ingress.text.messages import Message, Role, ToolCall
 
+MAX_IDENTIFIER_CHARACTERS = 2_048
+"""OpenAI documents no limit for ids and user names. Gateways make long ids by packing their own state into them."""
+
+Identifier = Annotated[str, Field(max_length=MAX_IDENTIFIER_CHARACTERS)]
+
 
 class ItemText(Body):
     type: Literal["input_text", "output_text", "text", "reasoning_text", "summary_text"]
@@ -38,7 +43,7 @@ _Part = Annotated[
 
 
 class _Item(Body):
-    id: str | None = None
+    id: Identifier | None = None
     status: Literal["in_progress", "completed", "incomplete"] = "completed"
     created_by: Metadata = None
 
@@ -72,7 +77,7 @@ class ReasoningItem(_Item):
 
 
 class _CallItem(_Item):
-    call_id: str
+    call_id: Identifier
     name: Name
     namespace: Name | None = None
     caller: Metadata = None
@@ -98,7 +103,7 @@ class CustomCallItem(_CallItem):
 
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
-    call_id: str | None = None
+    call_id: Identifier | None = None
     output: str | Items[_Part]
     name: Metadata = None
     namespace: Metadata = None

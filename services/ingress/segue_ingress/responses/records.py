@@ -2,6 +2,8 @@
 
 A record holds the whole conversation and not only the last turn. A continuation therefore needs one read, and does not
 depend on the earlier responses. The repeated text is small beside the KV cache of the same tokens.
+Rate limits count tokens, so a record's size is bounded by its tokens. Otherwise a tiny request could copy megabytes
+that never reach the prompt.
 
 The stored form is one line of JSON, followed by the token ids as little-endian uint32. Records outlive releases, so
 its keys may be added to but not changed.
@@ -29,6 +31,8 @@ _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9a-f]+")
 _MAX_RECORD_BYTES = 8 << 20  # The limit of Catalog.PutResponse.
 _TOKEN_ID_BYTES = 4
+# A record's JSON may take this much. Ordinary text needs about 5 bytes per token.
+_BASE_BYTES, _BYTES_PER_USED_TOKEN = 512 << 10, 32
 
 
 def new_response_id() -> str:
@@ -68,20 +72,28 @@ class Record:
 
 @dataclass(frozen=True)
 class TenantRecords:
-    """One request's access to the responses of the tenant with this salt."""
+    """One request's access to the responses of the tenant with this salt, which may take `quota_bytes` in all."""
 
     store: ResponseStoreClient
     salt: str
+    quota_bytes: int
     memory: Reservation
+
+    async def check_quota(self) -> None:
+        """Raise `ApiError` (429) if the tenant has no room for another response."""
+        await self.store.check_quota(self.salt, self.quota_bytes)
 
     async def save(self, record: Record) -> str | None:
         """Store a record. Return None on success, and otherwise the reason for the client."""
         try:
             data = await offload(lambda: _encode(record), inline=self.memory.is_small)
             if data is None:
-                return "The conversation is too large to store: shorten it, or send it whole with each request."
+                return (
+                    "The conversation is too large to store, or most of it is not part of the prompt: "
+                    "shorten it, or send it whole with each request."
+                )
             self.memory.add(2 * len(data))  # gRPC keeps a copy.
-            if not await self.store.put(self.salt, record.response["id"], data):
+            if not await self.store.put(self.salt, record.response["id"], data, self.quota_bytes):
                 return "This server stores no responses: send the whole conversation with each request."
         except ApiError as error:
             return error.message
@@ -117,15 +129,18 @@ def _not_found(response_id: str, param: str | None) -> ApiError:
 
 
 def _encode(record: Record) -> bytes | None:
-    """Serialize a record, or return None if it would be too large to read back."""
+    """Serialize a record, or return None if it would be too large to read back or out of proportion to its tokens."""
+    max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * record.response["usage"]["total_tokens"]
     turn, ids = record.turn, record.turn.ids if record.turn else ()
     header = to_json(
         {
             "response": record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]},
-            "input": record.input,
+            "input": _without_old_reasoning(record.input, max_header_bytes // 2),
             "turn": turn and {"digest": turn.digest.hex(), "text_length": turn.text_length},
         }
     )
+    if len(header) > max_header_bytes:
+        return None
     data = header + b"\n" + struct.pack(f"<{len(ids)}I", *ids)
     try:
         estimate_memory(header)
@@ -147,3 +162,20 @@ def _without_logprobs(item: Json) -> Json:
     if item["type"] != "message":
         return item
     return item | {"content": [output_text(part["text"]) for part in item["content"]]}
+
+
+def _without_old_reasoning(items: list[Json], max_bytes: int) -> list[Json]:
+    """Keep the newest reasoning that fits into `max_bytes`, and empty the other reasoning items.
+
+    The limit is far more than the prompt can hold, so this affects only reasoning that the chat template leaves out.
+    """
+    kept = []
+    for item in reversed(items):
+        if item["type"] == "reasoning":
+            size = len(to_json([item["content"], item["summary"]]))
+            if size > max_bytes:
+                kept.append(item | {"content": [], "summary": []})
+                continue
+            max_bytes -= size
+        kept.append(item)
+    return kept[::-1]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
+from pydantic_core import to_json
 
 from segue_ingress.errors import bad_request
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, refusal, unsupported
@@ -13,7 +14,13 @@ from segue_ingress.inference.events import Json
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
 from segue_ingress.responses.history import History
-from segue_ingress.responses.items import AdditionalToolsItem, InputItem, MessageItem, to_messages
+from segue_ingress.responses.items import (
+    MAX_IDENTIFIER_CHARACTERS,
+    AdditionalToolsItem,
+    InputItem,
+    MessageItem,
+    to_messages,
+)
 from segue_ingress.responses.tools import AnyTool, AnyToolChoice, ToolSet, translate_choice
 from segue_ingress.text.messages import Conversation
 from segue_ingress.tools.constraints import Constraint, JsonSchema
@@ -28,6 +35,30 @@ _ECHOED_FIELDS = (
     "tools", "top_logprobs", "truncation", "user",
 )  # fmt: skip
 _NO_HARMONY = "the Harmony format is not served"
+# OpenAI's documented limits
+_MAX_METADATA_PAIRS, _MAX_METADATA_KEY, _MAX_METADATA_VALUE = 16, 64, 512
+_MAX_SAFETY_IDENTIFIER = 128
+
+
+def _check_length(value: object, max_characters: int, subject: str = "it") -> object:
+    """Refuse a long value. One that is not a string is measured as JSON."""
+    length = len(value if isinstance(value, str) else to_json(value))
+    if length > max_characters:
+        raise invalid(f"{subject} has {length} characters; shorten it to {max_characters}")
+    return value
+
+
+def _max_length(max_characters: int) -> AfterValidator:
+    return AfterValidator(lambda value: _check_length(value, max_characters))
+
+
+def _check_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
+    if len(metadata) > _MAX_METADATA_PAIRS:
+        raise invalid(f"it has {len(metadata)} keys; send at most {_MAX_METADATA_PAIRS}")
+    for key, value in metadata.items():
+        _check_length(key, _MAX_METADATA_KEY, "a key")
+        _check_length(value, _MAX_METADATA_VALUE, f"the value of '{key}'")
+    return metadata
 
 
 class TextFormat(Body):
@@ -77,12 +108,13 @@ class ResponsesBody(GenerationBody):
     top_logprobs: TopLogprobs = 0
     prompt_cache_options: PromptCacheOptions = PromptCacheOptions()
 
-    metadata: Metadata = Field(default_factory=dict)
+    metadata: Annotated[dict[str, Metadata], AfterValidator(_check_metadata)] = Field(default_factory=dict)
+    user: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
     client_metadata: Metadata = None
     service_tier: Metadata = None
-    safety_identifier: Metadata = None
+    safety_identifier: Annotated[Metadata, _max_length(_MAX_SAFETY_IDENTIFIER)] = None
     access_programs: Metadata = None
-    prompt_cache_key: Metadata = None
+    prompt_cache_key: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
     prompt_cache_retention: Metadata = None
     # These only tune features that are refused: hosted tools, background mode and images.
     max_tool_calls: Metadata = None

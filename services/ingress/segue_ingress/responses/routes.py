@@ -33,6 +33,8 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ResponsesBody)
     records, response_id = _records(api, exchange, tenant), new_response_id()
+    if body.store:
+        await _check_quota(exchange, records)
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
     generation, history, tools = await _fit_context(exchange, body, history, partial(prepare, api, exchange, tenant))
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
@@ -46,6 +48,14 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     await _send(exchange, builder.final_event())
     await exchange.response.end_stream()
     return None
+
+
+async def _check_quota(exchange: Exchange, records: TenantRecords) -> None:
+    try:
+        await records.check_quota()
+    except ApiError:
+        exchange.response.headers["x-should-retry"] = "false"  # The official clients would retry a 429.
+        raise
 
 
 async def _fit_context(
@@ -142,7 +152,8 @@ async def _load(api: ApiContext, exchange: Exchange) -> Record:
 
 
 def _records(api: ApiContext, exchange: Exchange, tenant: Tenant) -> TenantRecords:
-    return TenantRecords(api.response_store, tenant.salt, exchange.memory)
+    quota_bytes = api.tenants.limits(tenant).stored_response_bytes or api.settings.stored_response_bytes
+    return TenantRecords(api.response_store, tenant.salt, quota_bytes, exchange.memory)
 
 
 def _refusal(param: str, reason: str) -> ApiError:

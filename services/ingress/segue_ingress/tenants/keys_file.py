@@ -21,7 +21,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 DIGEST_PREFIX = "sha256:"
-MAX_LIMIT = 10**12
+MAX_LIMIT = 10**15
 
 
 class KeysFileError(ValueError):
@@ -33,11 +33,16 @@ class KeysFileError(ValueError):
 
 @dataclass(frozen=True)
 class Limits:
-    """One tenant's limits on each ingress replica. None means unlimited."""
+    """One tenant's limits.
+
+    The rate limits apply on each ingress replica, and None means unlimited. `stored_response_bytes` applies to the
+    whole cluster, and None means the ingress's setting of that name.
+    """
 
     requests_per_minute: int | None = None
     tokens_per_minute: int | None = None
     concurrent_requests: int | None = None
+    stored_response_bytes: int | None = None
 
 
 @dataclass(frozen=True)

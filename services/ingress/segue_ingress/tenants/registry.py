@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from segue.continuation.tenancy import DEFAULT_TENANT, salt
 from segue.counters import gauge
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError
-from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, key_digest, parse, read_text
+from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, Limits, key_digest, parse, read_text
 from segue_ingress.tenants.quota import Quota, RateLimitCounters
 
 _RELOAD_INTERVAL_S = 1.0
@@ -66,6 +66,7 @@ class Tenants:
         # A quota outlives its tenant's keys, so revoking a key and creating another does not reset the usage.
         self._quotas: dict[str, Quota] = defaultdict(lambda: Quota(self.rate_limit_counters, clock))
         self._tenant_count = 1
+        self._limits: Mapping[str, Limits] = {}
         self._applied_text = ""
         self._reported_problem = ""
         if path is not None:
@@ -99,6 +100,9 @@ class Tenants:
         """Return whether more than one tenant can send requests."""
         return self._tenant_count > 1
 
+    def limits(self, tenant: Tenant) -> Limits:
+        return self._limits.get(tenant.id, Limits())
+
     async def run(self) -> None:
         """Reload the keys file periodically until cancelled.
 
@@ -130,6 +134,7 @@ class Tenants:
         tenants = {name: Tenant(name, salt(name, self._secret)) for name in set(file.keys.values())}
         self._by_key_digest = {digest: tenants[name] for digest, name in file.keys.items()}
         self._tenant_count = len(tenants)
+        self._limits = file.limits
         for name in tenants:
             self._quotas[name].set_limits(file.limits_of(name))
         log.info("API keys loaded", path=str(self._path), keys=len(file.keys), tenants=len(tenants))

@@ -11,12 +11,15 @@ from segue.continuation.tenancy import owner
 from segue.contracts.v1 import responses_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue.counters import counter
+from segue.service.errors import read_error
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, unavailable
 from segue_ingress.sharing import FairQueue
 
 # This exceeds the catalog's S3 timeout, so that the log names the cause of a failure.
 _TIMEOUT_S = 5.0
+# The check delays the first token, and storing the response enforces the quota anyway.
+_QUOTA_TIMEOUT_S = 1.0
 # A record's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
 
@@ -28,22 +31,41 @@ class ResponseStoreCounters:
     """Exported as `segue_ingress_response_store_*`."""
 
     failures: int = counter("Failed attempts to store, read or delete a response")
+    over_quota: int = counter("Responses refused or not stored because their tenant has used up its storage quota")
 
 
 class ResponseStoreClient:
-    """Stores responses by tenant salt and id. Every method raises `ApiError` (503) if the store is unavailable."""
+    """Stores responses by tenant salt and id. Reads and writes raise `ApiError` (503) during an outage."""
 
     def __init__(self, catalog: grpc.aio.Channel) -> None:
         self.counters = ResponseStoreCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._reads = FairQueue(_CONCURRENT_READS)
 
-    async def put(self, salt: str, response_id: str, body: bytes) -> bool:
-        """Store a response durably. Return False if the operator has disabled storing."""
-        request = responses_pb2.PutResponseRequest(owner=owner(salt), id=response_id, body=body)
+    async def check_quota(self, salt: str, quota_bytes: int) -> None:
+        """Raise `ApiError` (429) if the tenant's responses already take `quota_bytes`. An outage is not an error."""
+        request = responses_pb2.GetResponseUsageRequest(owner=owner(salt))
+        try:
+            usage = await self._stub.GetResponseUsage(request, timeout=_QUOTA_TIMEOUT_S)
+        except grpc.aio.AioRpcError:
+            return
+        if usage.used_bytes >= quota_bytes:
+            raise self._over_quota(quota_bytes)
+
+    async def put(self, salt: str, response_id: str, body: bytes, quota_bytes: int) -> bool:
+        """Store a response durably. Return False if the operator has disabled storing.
+
+        Raises:
+            ApiError: 429 if the tenant's responses already take `quota_bytes`.
+        """
+        request = responses_pb2.PutResponseRequest(
+            owner=owner(salt), id=response_id, body=body, quota_bytes=quota_bytes
+        )
         try:
             result: responses_pb2.PutResponseResponse = await self._stub.PutResponse(request, timeout=_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
+            if read_error(error).reason == "QUOTA_EXCEEDED":
+                raise self._over_quota(quota_bytes) from None
             raise self._failure("put", error.details()) from None
         return result.stored
 
@@ -69,6 +91,14 @@ class ResponseStoreClient:
         except grpc.aio.AioRpcError as error:
             raise self._failure("delete", error.details()) from None
         return result.removed
+
+    def _over_quota(self, quota_bytes: int) -> ApiError:
+        self.counters.over_quota += 1
+        message = (
+            f"Your stored responses have reached their quota of {quota_bytes:,} bytes: send `store: false`, delete "
+            "responses with DELETE /v1/responses/{id}, or ask the operator to raise `stored_response_bytes`."
+        )
+        return ApiError(429, message, "insufficient_quota", param="store", code="insufficient_quota")
 
     def _failure(self, operation: str, detail: str | None) -> ApiError:
         self.counters.failures += 1

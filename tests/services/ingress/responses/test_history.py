@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from openai.types.responses import ResponseItemList
 
+from segue_ingress.responses import records
 from tests.services.ingress.responses.support import WEATHER, Api, spelt_out, tool_call
 
 FIRST_TURN = ["user:hi", "assistant:hello there"]
+USER = {"role": "user", "content": "hi"}
+PADDING = "x" * 1_000_000
 
 
 async def test_a_continuation_starts_with_the_generated_ids(api: Api) -> None:
@@ -93,8 +96,48 @@ async def test_an_outage_fails_only_requests_that_need_the_store(api: Api) -> No
     assert (await api.http.delete(f"/v1/responses/{stored['id']}")).status_code == 503
 
 
-async def test_a_conversation_that_outgrows_the_store_is_still_answered(api: Api) -> None:
-    items = [{"role": "user", "content": "hi", "id": "x" * (5 << 20)}]
-    first = await api.create(input=items)
-    second = await api.create(previous_response_id=first["id"], metadata={"padding": "x" * (4 << 20)})
+async def test_a_conversation_that_outgrows_the_store_is_still_answered(api: Api, monkeypatch) -> None:
+    monkeypatch.setattr(records, "_MAX_RECORD_BYTES", 10_000)
+    first = await api.create(input="x" * 1_000)
+    second = await api.create(previous_response_id=first["id"], input="x" * 1_500)
     assert not second["store"] and "too large" in second["segue"]["not_stored"]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"reasoning": {"summary": PADDING}},
+        {"max_tool_calls": PADDING},
+        {"text": {"format": {"type": "text", "description": PADDING}}},
+        {"tools": [WEATHER | {"output_schema": PADDING}]},
+        {"input": [{"type": "additional_tools", "tools": [WEATHER | {"output_schema": PADDING}]}, USER]},
+        {"input": [*({"type": "reasoning", "id": f"{number:02000}"} for number in range(500)), USER]},
+    ],
+    ids=["summary option", "max_tool_calls", "format", "tool", "additional tool", "many ids"],
+)
+async def test_a_response_that_is_far_larger_than_its_tokens_is_answered_but_not_stored(api: Api, fields) -> None:
+    response = (await api.post(**fields)).json()
+    assert not response["store"] and "too large" in response["segue"]["not_stored"]
+    assert response["status"] == "completed" and not api.harness.catalog.responses
+
+
+@pytest.mark.parametrize("count", [1, 70])
+async def test_a_chain_does_not_copy_reasoning_that_never_reaches_the_prompt(api: Api, count: int) -> None:
+    def reasoning(summary: str) -> object:
+        parts = {"content": [{"type": "reasoning_text", "text": ""}], "summary": [{"type": "text", "text": summary}]}
+        return {"type": "reasoning", **parts}
+
+    response = await api.create(input=[*count * [reasoning("x" * (7_000_000 // count))], reasoning("newest"), USER])
+    for _ in range(2):
+        response = await api.create(previous_response_id=response["id"])
+    sizes = [len(body) for body in api.harness.catalog.responses.values()]
+    assert len(sizes) == 3 and max(sizes) < (5_000 if count == 1 else 300_000)
+    assert "newest" in (await api.http.get(f"/v1/responses/{response['id']}/input_items")).text
+
+
+async def test_a_large_response_that_is_already_stored_can_be_read_and_continued(api: Api) -> None:
+    first, stored = await api.create(metadata={"padding": "PAD"}), api.harness.catalog.responses
+    (key,) = stored
+    stored[key] = stored[key].replace(b"PAD", PADDING.encode())
+    assert (await api.sdk.retrieve(first["id"])).metadata == {"padding": PADDING}
+    assert (await api.create(previous_response_id=first["id"]))["store"] and api.turns[:2] == FIRST_TURN

@@ -96,3 +96,22 @@ async def test_an_invalid_value_is_named(api: Api, fields: dict[str, Any], param
 async def test_a_tool_in_the_chat_layout_is_explained(api: Api) -> None:
     error = await api.error(400, tools=[{"type": "function", "function": {"name": "f"}}])
     assert error["param"] == "tools[0].function" and "beside 'type'" in error["message"]
+
+
+@pytest.mark.parametrize(
+    ("make_fields", "limit", "param"),
+    [
+        (lambda size: {"metadata": dict.fromkeys(map(str, range(size)), "")}, 16, "metadata"),
+        (lambda size: {"metadata": {"é" * size: ""}}, 64, "metadata"),
+        (lambda size: {"metadata": {"a": "é" * size}}, 512, "metadata"),
+        (lambda size: {"metadata": {"a": ["x" * (size - 4)]}}, 512, "metadata"),
+        (lambda size: {"safety_identifier": "x" * size}, 128, "safety_identifier"),
+        (lambda size: {"user": "x" * size}, 2_048, "user"),
+        (lambda size: {"prompt_cache_key": "x" * size}, 2_048, "prompt_cache_key"),
+        (lambda size: {"input": [{"role": "user", "content": "hi", "id": "x" * size}]}, 2_048, "input[0].id"),
+    ],
+)
+async def test_fields_that_are_stored_but_cost_no_tokens_are_limited(api: Api, make_fields, limit, param) -> None:
+    assert (await api.post(**make_fields(limit))).json()["store"]
+    error = await api.error(400, **make_fields(limit + 1))
+    assert error["param"] == param and str(limit) in error["message"]

@@ -257,6 +257,11 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         await self._require_store(context)
         return responses_pb2.DeleteResponseResponse(removed=bool(self.responses.pop((request.owner, request.id), None)))
 
+    async def GetResponseUsage(self, request: Any, context: Any) -> responses_pb2.GetResponseUsageResponse:
+        await self._require_store(context)
+        used_bytes = sum(len(body) for (owner, _), body in self.responses.items() if owner == request.owner)
+        return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
+
     async def _require_store(self, context: Any) -> None:
         if not self.store_available:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")

@@ -1,0 +1,138 @@
+"""Count the bytes of each tenant's stored responses, in one small etcd record that all catalog processes share.
+
+A response is counted before it is written, and uncounted after it is deleted, so a crash leaves the count too high
+rather than too low. Garbage collection replaces the count with what it finds in the bucket (`gc/responses.py`).
+
+Changes that arrive during a transaction share the next one, so a busy tenant does not queue behind etcd's disk. While
+etcd is unavailable, each process continues from the last count that it saw, and records its changes afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import defaultdict
+from dataclasses import asdict, dataclass, field
+
+from segue.service.logs import get_logger
+from segue.supervision import run_to_completion
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.etcd.transaction import Get, KeyValue, Put, Unchanged
+from segue_catalog.facts.schema import Keys, encode_json
+
+log = get_logger(__name__)
+
+_MAX_ATTEMPTS = 16
+# Without a pause after a failure, every response would wait for etcd's timeout.
+_OUTAGE_PAUSE_S = 10.0
+# This exceeds the time that a deletion can take.
+_DELETION_MARKER_TTL_S = 300
+
+
+@dataclass(frozen=True, slots=True)
+class Count:
+    """One tenant's record.
+
+    Attributes:
+        used: Bytes in the bucket.
+        written: A running total of the increases, from which a recount learns what was stored while it was listing.
+    """
+
+    used: int = 0
+    written: int = 0
+
+    @classmethod
+    def decode(cls, stored: KeyValue | None) -> Count:
+        fields = json.loads(stored.value) if stored else {}
+        return cls(fields.get("used", 0), fields.get("written", 0))
+
+    def encode(self) -> bytes:
+        return encode_json(asdict(self))
+
+
+@dataclass(slots=True)
+class _Account:
+    """This process's view of one tenant's count, which is `others + own`.
+
+    Attributes:
+        own: The sum of this process's changes, in bytes.
+        recorded: The part of `own` that is in etcd.
+        others: The rest of the count in etcd, when it was last read.
+        calls: The number of changes so far.
+        synced_calls: The number of changes that preceded the start of the last exchange with etcd.
+    """
+
+    own: int = 0
+    recorded: int = 0
+    others: int = 0
+    calls: int = 0
+    synced_calls: int = 0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class ResponseBytes:
+    """Reads and changes the counts. No method raises `EtcdError`."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+        self._etcd = etcd
+        self._keys = keys
+        self._accounts: dict[str, _Account] = defaultdict(_Account)
+        self._paused_until = 0.0
+
+    async def add(self, owner: str, size: int) -> int:
+        """Add `size` bytes, which may be 0 or negative, and return the count before this change."""
+        account = self._accounts[owner]
+        own_before = account.own
+        account.own += size
+        account.calls += 1
+        call = account.calls
+        async with account.lock:
+            if account.synced_calls < call and time.monotonic() >= self._paused_until:
+                # A transaction that was abandoned halfway could be applied twice.
+                await run_to_completion(self._sync(owner, account))
+            return max(0, account.others + own_before)
+
+    async def subtract_deleted(self, owner: str, response_id: str, size: int) -> None:
+        """Uncount a deleted response once, however many concurrent calls found and deleted it."""
+        if time.monotonic() < self._paused_until:
+            return
+        marker = self._keys.deleted_response(owner, response_id)
+        try:
+            lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
+            result = await self._etcd.transact(compare=[Unchanged(marker, 0)], success=[Put(marker, b"", lease)])
+        except EtcdError as error:
+            self._pause(error)
+            return
+        if result.succeeded:
+            await self.add(owner, -size)
+
+    async def _sync(self, owner: str, account: _Account) -> None:
+        """Record this process's changes and read the others'. What cannot be recorded is left for the next call."""
+        key, calls, change = self._keys.response_count(owner), account.calls, account.own - account.recorded
+        try:
+            stored = await self._etcd.get(key)
+            for _attempt in range(_MAX_ATTEMPTS):
+                count = Count.decode(stored)
+                account.others = count.used - account.recorded
+                if not change:
+                    break
+                changed = Count(max(0, count.used + change), count.written + max(0, change))
+                result = await self._etcd.transact(
+                    compare=[Unchanged.since_read(key, stored)],
+                    success=[Put(key, changed.encode())],
+                    failure=[Get(key)],
+                )
+                if result.succeeded:
+                    account.recorded += change
+                    break
+                stored = next(iter(result.reads[0]), None)
+        except EtcdError as error:
+            self._pause(error)
+        account.synced_calls = calls
+
+    def _pause(self, error: EtcdError) -> None:
+        if time.monotonic() >= self._paused_until:
+            log.warning("storage quotas use the last known counts until etcd is available", error=str(error))
+        self._paused_until = time.monotonic() + _OUTAGE_PAUSE_S
