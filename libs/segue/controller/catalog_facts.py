@@ -9,6 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
+MAX_CRASH_REPORTS = 256
+"""The catalog and each router keep this many crash reports, and forget the oldest first."""
+MAX_PROMPTS_PER_CRASH = 1_024
+
 
 class ReplicaState(IntEnum):
     """State of an SSD replica. The numbers match the proto."""
@@ -104,3 +108,15 @@ class ChunkEntry:
 
     chunk: Chunk
     replicas: tuple[Replica, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CrashReport:
+    """The prompts that one router had on a worker process when it crashed. See `router.quarantine`."""
+
+    router: str
+    worker: str
+    epoch: int
+    ttl_ms: int
+    prompts: tuple[int, ...] = ()
+    strikes: tuple[int, ...] = ()

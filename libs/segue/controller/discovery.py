@@ -36,6 +36,7 @@ class WorkerUnavailable:
     worker: str
     epoch: int
     loss: Loss
+    draining: bool = False  # It had announced its shutdown, so even an abrupt end is not blamed on its requests.
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,9 @@ class WorkerRecord:
     heartbeat: Heartbeat | None = None
     awaiting_snapshot: bool = True
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
+
+    def unavailable(self, loss: Loss) -> WorkerUnavailable:
+        return WorkerUnavailable(self.worker, self.epoch, loss, self.heartbeat is not None and self.heartbeat.draining)
 
 
 class WorkerRegistry:
@@ -204,7 +208,7 @@ class WorkerRegistry:
         if not record.tunnels:
             del self._workers[worker]
             loss = Loss.RETIRED if orderly else Loss.PROCESS
-            return [WorkerRemoved(worker, epoch), WorkerUnavailable(worker, epoch, loss)]
+            return [WorkerRemoved(worker, epoch), record.unavailable(loss)]
         effects: list[DiscoveryEffect] = [RoutesEnded(tunnel)]
         if record.elected == tunnel:
             self._elect(record, effects)
@@ -259,8 +263,8 @@ class WorkerRegistry:
             silence_ms = now_ms - max(record.last_heartbeat_ms, record.last_frame_ms)
             if not record.silent and silence_ms >= self.knobs.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
+                effects += [WorkerRemoved(name, record.epoch), record.unavailable(Loss.SILENCE)]
                 record.silent, record.awaiting_snapshot, record.heartbeat = True, True, None
-                effects += [WorkerRemoved(name, record.epoch), WorkerUnavailable(name, record.epoch, Loss.SILENCE)]
         return effects
 
     # --- Helpers ---
@@ -285,7 +289,7 @@ class WorkerRegistry:
         if len(self._newest_epochs) > self.knobs.workers_remembered:
             del self._newest_epochs[next(iter(self._newest_epochs))]
         if old is not None and old.epoch > 0:
-            effects += [WorkerRemoved(worker, old.epoch), WorkerUnavailable(worker, old.epoch, Loss.PROCESS)]
+            effects += [WorkerRemoved(worker, old.epoch), old.unavailable(Loss.PROCESS)]
         record = WorkerRecord(worker, epoch, [], last_heartbeat_ms=now_ms)
         if old is not None and old.epoch == 0:
             # These tunnels were opened before the epoch was known, and they lead to this process.

@@ -18,11 +18,9 @@ class RouterKnobs:
         default_deadline_ms: Deadline of a request that does not set one.
         max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are held.
         max_attempts: Failed attempts after which a request fails. Capacity declines and offer timeouts do not count.
-        max_worker_losses: Lost workers after which a request fails. A loss during an unanswered offer counts half.
-        drop_window_ms: A route dropped this shortly before its worker is lost is attributed to that loss.
-        prompt_crashes: Worker crashes with the same prompt in flight after which that prompt is quarantined.
-        prompt_quarantine_ms: Length of the quarantine, and how long a crash is remembered.
-        prompts_remembered: Maximum number of prompts with a crash on record.
+        max_worker_losses: Lost workers after which a request fails and its prompt is quarantined, despite progress.
+        drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
+        prompt_quarantine_ms: How long a crash counts against the prompts that were on the worker.
         max_queue_size: Requests that may wait for capacity, across all tenants.
         max_queue_size_per_tenant: The same limit for one tenant.
         wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
@@ -35,11 +33,9 @@ class RouterKnobs:
     default_deadline_ms: float = 600_000.0
     max_inflight_offers: int = 8
     max_attempts: int = 6
-    max_worker_losses: int = 2
+    max_worker_losses: int = 5
     drop_window_ms: float = 2_000.0
-    prompt_crashes: int = 2
     prompt_quarantine_ms: float = 600_000.0
-    prompts_remembered: int = 4_096
     max_queue_size: int = 1_024
     max_queue_size_per_tenant: int = 128
     wake_passes: int = 16

@@ -276,6 +276,7 @@ class Offer:
     fingerprint: str
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
+    suspect: int = 0  # The prompt's key if it may have crashed a worker; see `router.quarantine`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,6 +468,7 @@ class Submission:
         last_attempt: The attempt number after which numbering continues.
         sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
+        lost_workers: Workers that crashed under the request in earlier submissions.
     """
 
     request: GenerationRequest
@@ -475,6 +477,7 @@ class Submission:
     last_attempt: int = 0
     sliced: bool = False
     has_alternative: bool = False
+    lost_workers: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -511,6 +514,7 @@ class TokensDelivery:
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+    lost_workers: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -528,6 +532,7 @@ class Served:
     tier: Tier = Tier.UNSPECIFIED
     timings: Timings = Timings()
     predicted_ttft_ms: float = 0.0
+    lost_workers: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,6 +78,9 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/Purge": {Role.OPERATOR},
     "/segue.v1.Catalog/Rebuild": {Role.OPERATOR},
     "/segue.v1.Catalog/Repair": {Role.OPERATOR},
+    # Catalog: worker crashes
+    "/segue.v1.Catalog/ReportCrash": {Role.ROUTER},
+    "/segue.v1.Catalog/WatchCrashes": {Role.ROUTER},
     # Catalog: routing decisions and stored responses
     "/segue.v1.Catalog/AppendDecisions": {Role.ROUTER},
     "/segue.v1.Catalog/ListDecisions": _READERS,

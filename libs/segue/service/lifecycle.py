@@ -139,6 +139,11 @@ class Service:
         self.metrics.set_ready(unready_reason)
         await self._grpc.set_serving(unready_reason is None)
 
+    @property
+    def failed(self) -> bool:
+        """Whether the service is shutting down because of a failure."""
+        return self._failure is not None
+
     def stop(self, reason: str, failure: BaseException | None = None) -> None:
         """Request a graceful shutdown without waiting for it. With a `failure`, the exit status is 1."""
         if self._stopping.is_set():

@@ -20,6 +20,7 @@ from segue.service.logs import get_logger
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.lookup import PrefixLookup
@@ -57,7 +58,7 @@ def create_servicer(
     metrics: CatalogMetrics,
     now_ms: Callable[[], int] = unix_ms,
 ) -> CatalogServicer:
-    """Wire the components together. The caller must run the servicer's two watchers and close the clients."""
+    """Wire the components together. The caller must run the servicer's three watches and close the clients."""
     keys = Keys(settings.etcd_prefix)
     endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
     claimed_volumes = endpoint_watcher.claimed_volumes
@@ -83,6 +84,7 @@ def create_servicer(
             etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
         ),
         responses=ResponseStore(store, ResponseBytes(etcd, keys), response_ms, now_ms=now_ms),
+        crashes=CrashLog(etcd, keys, now_ms=now_ms),
         decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),
     )
 
@@ -132,10 +134,12 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()
         await catalog.removal_watcher.close()
+        await catalog.crashes.close()
 
     service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
     service.spawn(catalog.removal_watcher.run(), "removal watch")
+    service.spawn(catalog.crashes.run(), "crash watch")
     service.on_drain(end_watch_streams)
     if settings.gc_interval_s:
         service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")

@@ -79,8 +79,8 @@ def overloaded(message: str, retry_after_s: float) -> ApiError:
     return ApiError(429, message, "rate_limit_error", code="overloaded", retry_after_s=retry_after_s)
 
 
-def unavailable(message: str, retry_after_s: float = 1.0) -> ApiError:
-    return ApiError(503, message, "service_unavailable_error", code="service_unavailable", retry_after_s=retry_after_s)
+def unavailable(message: str, retry_after_s: float = 1.0, code: str = "service_unavailable") -> ApiError:
+    return ApiError(503, message, "service_unavailable_error", code=code, retry_after_s=retry_after_s)
 
 
 def deadline_exceeded(seconds: float) -> ApiError:

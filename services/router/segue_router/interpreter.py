@@ -24,6 +24,7 @@ from segue.controller.router.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
+    ShareCrash,
     TimerId,
     TimerKind,
 )
@@ -32,6 +33,7 @@ from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.fleet import Fleet
 from segue.silence import SilenceTimer
 from segue_router.api.requests import ActiveRequests
+from segue_router.catalog.crash_reports import CrashReports
 from segue_router.clock import now_ms
 from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.metrics import RouterMetrics
@@ -54,6 +56,7 @@ class Interpreter:
         assignments: Assignments,
         requests: ActiveRequests,
         decisions: DecisionRecorder,
+        crashes: CrashReports,
         fleet: Fleet,
         metrics: RouterMetrics,
         on_crash: Callable[[BaseException], None],
@@ -64,6 +67,7 @@ class Interpreter:
         self._assignments = assignments
         self._requests = requests
         self._decisions = decisions
+        self._crashes = crashes
         self._fleet = fleet
         self._metrics = metrics
         self._on_crash = on_crash
@@ -108,6 +112,8 @@ class Interpreter:
                 self._requests.deliver(effect)
             case RecordDecision():
                 self._decisions.record(effect)
+            case ShareCrash():
+                self._crashes.share(effect.report)
             case SetTimer():
                 self._set_timer(effect.timer, effect.after_ms / 1_000)
             case CancelTimer():

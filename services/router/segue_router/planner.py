@@ -21,6 +21,7 @@ from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.catalog.crash_reports import CrashReports
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from segue_router.clock import Spawn, now_ms
@@ -57,6 +58,7 @@ class Planner:
         metrics: RouterMetrics,
         lookup_budget_s: float,
         no_coverage: NoCoverageHandler,
+        crashes: CrashReports,
     ) -> None:
         self._endpoints = endpoints
         self._models = models
@@ -68,6 +70,7 @@ class Planner:
         self._metrics = metrics
         self._lookup_budget_s = lookup_budget_s
         self._no_coverage = no_coverage
+        self._crashes = crashes
 
     def plan(self, effect: PlanRequested) -> None:
         """Start planning. The result arrives as a `Planned` event."""
@@ -90,6 +93,10 @@ class Planner:
         return Explanation(plan, variants, min((result.revision for result in results), default=0))
 
     async def _plan_and_feed(self, effect: PlanRequested) -> None:
+        if effect.delay_ms:
+            await asyncio.sleep(effect.delay_ms / 1_000)
+            # The request may fail now, and its client may at once send it to another router.
+            await self._crashes.flush()
         with self._spans.planning(effect.request_id, effect.plan_id) as span:
             plan = await self._make_plan(effect)
             span.set_attribute("segue.ranked", len(plan.ranked))

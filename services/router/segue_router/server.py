@@ -34,6 +34,7 @@ from segue_router.api.attach import AttachServer
 from segue_router.api.requests import ActiveRequests
 from segue_router.api.servicer import RouterServicer
 from segue_router.catalog.chunk_lookup import ChunkLookup
+from segue_router.catalog.crash_reports import CrashReports
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver
 from segue_router.decisions.recorder import DecisionRecorder
@@ -81,6 +82,7 @@ class Router:
         self.endpoints = EndpointMap(catalog, settings.catalog)
         self.models = ModelResolver(catalog, spawn, on_change=self._replan_waiting)
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_knobs()), self.metrics, spawn)
+        self.crashes = CrashReports(catalog, router_id, feed)
 
         # Worker connections.
         fleet, codec = Fleet(settings.routing_knobs()), TunnelCodec()
@@ -124,6 +126,7 @@ class Router:
             self.metrics,
             lookup_budget_s,
             self.uncovered,
+            self.crashes,
         )
         self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
         self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
@@ -147,6 +150,7 @@ class Router:
             assignments=self.assignments,
             requests=self.requests,
             decisions=self.decisions,
+            crashes=self.crashes,
             fleet=fleet,
             metrics=self.metrics,
             on_crash=partial(service.stop, "the router state machine crashed"),
@@ -166,7 +170,9 @@ class Router:
         register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
         service.add(self.servicer, register, SERVICE)
         service.on_drain(self.drain)
-        service.spawn(self.endpoints.watch(self._on_endpoints), "endpoint watch")
+        service.spawn(self.crashes.watch(), "crash watch")
+        service.spawn(self.crashes.send(), "crash reports")
+        service.spawn(self._watch_endpoints(), "endpoint watch")
         service.spawn(self.models.run(), "model refresh")
         service.spawn(self.monitor.run(), "heartbeat timeouts")
         service.spawn(self.decision_writer.run(), "decision records")
@@ -202,6 +208,10 @@ class Router:
     def _feed(self, event: RouterEvent) -> None:
         """Pass an event to the interpreter, which is constructed after the components that call this."""
         self.interpreter.feed(event)
+
+    async def _watch_endpoints(self) -> None:
+        await self.crashes.wait_first()  # No worker may be reachable before the quarantined prompts are known.
+        await self.endpoints.watch(self._on_endpoints)
 
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
         self.monitor.set_endpoints(endpoints)

@@ -75,10 +75,10 @@ class RouterSettings(ServiceSettings):
         description="Seconds without a heartbeat or other message after which a worker is unavailable",
     )
     max_worker_losses: Annotated[int, FAILURES] = Field(
-        2, ge=1, le=100, description="Worker crashes after which a request fails and its prompt is quarantined"
+        5, ge=1, le=100, description="Worker crashes after which even an advancing request fails and is quarantined"
     )
     prompt_quarantine_s: Annotated[float, FAILURES] = Field(
-        600.0, ge=0, le=86_400, description="Seconds for which a prompt suspected of crashing workers is rejected"
+        600.0, ge=0, le=86_400, description="Seconds for which a crash counts against the prompts on that worker"
     )
 
     pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
@@ -94,7 +94,6 @@ class RouterSettings(ServiceSettings):
         return RouterKnobs(
             offer_timeout_ms=self.offer_timeout_ms,
             max_worker_losses=self.max_worker_losses,
-            prompt_crashes=self.max_worker_losses,
             prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,
             max_queue_size=self.max_queue_size,
             max_queue_size_per_tenant=self.max_queue_size_per_tenant,

@@ -52,7 +52,13 @@ async def build(settings: WorkerSettings, service: Service) -> None:
 
     add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
     service.add(worker.servicer, add_to_server, SERVICE)
-    service.on_drain(worker.drain_and_disconnect)
+
+    async def shut_down(grace_s: float) -> None:
+        if service.failed:
+            worker.attach.close(crashed=True)
+        await worker.drain_and_disconnect(grace_s)
+
+    service.on_drain(shut_down)
     await service.enter(worker)
     await service.start()
     await engine.warm_up()

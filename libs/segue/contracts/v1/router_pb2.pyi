@@ -22,20 +22,22 @@ class AttachMessage(_message.Message):
     def __init__(self, submit: _Optional[_Union[GenerateRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelRequest, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ...) -> None: ...
 
 class GenerateRequest(_message.Message):
-    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "has_alternative")
+    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "has_alternative", "lost_workers")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     SLICED_FIELD_NUMBER: _ClassVar[int]
     HAS_ALTERNATIVE_FIELD_NUMBER: _ClassVar[int]
+    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     delivered: int
     fingerprint: str
     last_attempt: int
     sliced: bool
     has_alternative: bool
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., has_alternative: _Optional[bool] = ...) -> None: ...
+    lost_workers: int
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., has_alternative: _Optional[bool] = ..., lost_workers: _Optional[int] = ...) -> None: ...
 
 class CancelRequest(_message.Message):
     __slots__ = ("request_id",)
@@ -62,7 +64,7 @@ class Delivery(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., tokens: _Optional[_Union[TokensDelivery, _Mapping]] = ..., completed: _Optional[_Union[CompletedDelivery, _Mapping]] = ..., error: _Optional[_Union[ErrorDelivery, _Mapping]] = ..., cancelled: _Optional[_Union[CancelledDelivery, _Mapping]] = ...) -> None: ...
 
 class TokensDelivery(_message.Message):
-    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs")
+    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs", "lost_workers")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     LOGPROBS_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +72,7 @@ class TokensDelivery(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     PROMPT_LOGPROBS_FIELD_NUMBER: _ClassVar[int]
+    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     index: int
     tokens: _containers.RepeatedScalarFieldContainer[int]
     logprobs: _containers.RepeatedCompositeFieldContainer[_common_pb2.TokenLogprobs]
@@ -77,7 +80,8 @@ class TokensDelivery(_message.Message):
     fingerprint: str
     started: _containers.RepeatedCompositeFieldContainer[AttemptReport]
     prompt_logprobs: _common_pb2.PromptLogprobs
-    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ...) -> None: ...
+    lost_workers: int
+    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ..., lost_workers: _Optional[int] = ...) -> None: ...
 
 class AttemptReport(_message.Message):
     __slots__ = ("attempt", "worker", "epoch", "resumed_at", "tier", "usage", "timings", "predicted_ttft_ms", "ttft_ms")
@@ -102,7 +106,7 @@ class AttemptReport(_message.Message):
     def __init__(self, attempt: _Optional[int] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., resumed_at: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ..., ttft_ms: _Optional[float] = ...) -> None: ...
 
 class Served(_message.Message):
-    __slots__ = ("worker", "workers", "epoch", "attempts", "tier", "timings", "predicted_ttft_ms")
+    __slots__ = ("worker", "workers", "epoch", "attempts", "tier", "timings", "predicted_ttft_ms", "lost_workers")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +114,7 @@ class Served(_message.Message):
     TIER_FIELD_NUMBER: _ClassVar[int]
     TIMINGS_FIELD_NUMBER: _ClassVar[int]
     PREDICTED_TTFT_MS_FIELD_NUMBER: _ClassVar[int]
+    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     worker: str
     workers: _containers.RepeatedScalarFieldContainer[str]
     epoch: int
@@ -117,7 +122,8 @@ class Served(_message.Message):
     tier: _common_pb2.Tier
     timings: _common_pb2.Timings
     predicted_ttft_ms: float
-    def __init__(self, worker: _Optional[str] = ..., workers: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., attempts: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ...) -> None: ...
+    lost_workers: int
+    def __init__(self, worker: _Optional[str] = ..., workers: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., attempts: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ..., lost_workers: _Optional[int] = ...) -> None: ...
 
 class CompletedDelivery(_message.Message):
     __slots__ = ("finish_reason", "usage", "served")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from segue.controller.catalog_facts import CrashReport
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import (
     AssignmentId,
@@ -104,6 +105,7 @@ class PlanRequested:
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         held: The prefix that the request waited for, if any.
         has_alternative: The ingress can try another router, so the request should not wait for a worker here.
+        delay_ms: Time to wait first, after a worker crash. Crash reports should be shared before the answer.
     """
 
     request_id: str
@@ -115,6 +117,7 @@ class PlanRequested:
     skip_fast_path: bool = False
     held: HeldPrefix | None = None
     has_alternative: bool = False
+    delay_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +174,13 @@ class RecordDecision:
     decision: Decision
 
 
+@dataclass(frozen=True, slots=True)
+class ShareCrash:
+    """Fill in this router's id and pass the report to the other routers, where it becomes `CrashReported`."""
+
+    report: CrashReport
+
+
 RouterEffect = (
     PlanRequested
     | SendOffer
@@ -180,6 +190,7 @@ RouterEffect = (
     | CancelTimer
     | Deliver
     | RecordDecision
+    | ShareCrash
     | LoadAssumed
     | OfferAccepted
     | LoadReleased

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from segue.controller.catalog_facts import CrashReport
 from segue.controller.discovery import WorkerUnavailable
 from segue.controller.protocol import (
     AssignmentId,
@@ -124,6 +125,13 @@ class WorkerConnected:
     epoch: int
 
 
+@dataclass(frozen=True, slots=True)
+class CrashReported:
+    """Another router reported a worker crash, or changed its report."""
+
+    report: CrashReport
+
+
 RouterEvent = (
     Submitted
     | Planned
@@ -132,6 +140,7 @@ RouterEvent = (
     | ResultReceived
     | WorkerUnavailable
     | WorkerConnected
+    | CrashReported
     | RouteDropped
     | OfferTimedOut
     | HoldExpired

@@ -30,12 +30,11 @@ submission gets:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from enum import StrEnum
 
-from cachetools import LRUCache
-
+from segue.controller.catalog_facts import CrashReport
 from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.errors import ControllerBugError
 from segue.controller.feedback import NO_PROMPT, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
@@ -52,7 +51,6 @@ from segue.controller.protocol import (
     Delta,
     ErrorDelivery,
     FinishReason,
-    GenerationRequest,
     Offer,
     OfferReply,
     Process,
@@ -74,11 +72,13 @@ from segue.controller.router.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
+    ShareCrash,
     TimerId,
     TimerKind,
 )
 from segue.controller.router.events import (
     CapacityFreed,
+    CrashReported,
     DeadlineReached,
     DeltaReceived,
     HoldExpired,
@@ -95,7 +95,7 @@ from segue.controller.router.events import (
 )
 from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
 from segue.controller.router.offer_windows import OfferWindows
-from segue.controller.router.quarantine import PresumedCrash, PromptQuarantine, prompt_hash
+from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
 from segue.controller.routing.bursts import PrefixHolds
 from segue.controller.routing.plan import HeldPrefix, Hold, ObstacleKind
@@ -172,12 +172,8 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
 # These declines indicate overload rather than a bad plan, so they do not count towards `max_attempts`.
 CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL, DeclineReason.DRAINING})
 
-# See `_loss_weight`.
-UNANSWERED_LOSS_WEIGHT = 0.5
-
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
-_MAX_PRESUMED_CRASHES = 256
 
 
 class RouterMachine:
@@ -186,22 +182,17 @@ class RouterMachine:
     def __init__(
         self,
         knobs: RouterKnobs = ROUTER_KNOBS,
-        hash_prompt: Callable[[GenerationRequest], str] = prompt_hash,
         fence: Fence | None = None,
     ) -> None:
         self.knobs = knobs
         self.fence = fence if fence is not None else Fence()
-        self._hash_prompt = hash_prompt
-        self._quarantine = PromptQuarantine(knobs.prompt_crashes, knobs.prompt_quarantine_ms, knobs.prompts_remembered)
+        self._quarantine = Quarantine(knobs)
         self._queue = FairQueue(knobs.max_queue_size, knobs.max_queue_size_per_tenant, dict(knobs.tenant_weights))
         self._holds = PrefixHolds()
         self._failed_leaders: list[Process] = []  # Processes that abandoned a shared prefill during this event.
         self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, dict(knobs.tenant_weights))
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
-        # Recently dropped routes as (time, request, loss weight); see `_remember_dropped_route`.
-        self._dropped_routes: dict[Process, list[tuple[float, RequestState, float]]] = {}
-        self._presumed_crashes: LRUCache[Process, PresumedCrash] = LRUCache(_MAX_PRESUMED_CRASHES)
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
@@ -270,7 +261,9 @@ class RouterMachine:
             case PrefixesReported():
                 self._on_prefixes_reported(event)
             case WorkerConnected():
-                self._on_worker_connected(event)
+                self._share(self._quarantine.worker_reconnected((event.worker, event.epoch), now_ms))
+            case CrashReported():
+                self._quarantine.report_received(event.report, now_ms)
             case WorkerUnavailable():
                 self._on_worker_unavailable(event)
             case RouteDropped():
@@ -297,10 +290,9 @@ class RouterMachine:
         if problem:
             self._reject_submission(event, StatusCode.INVALID_ARGUMENT, problem)
             return
-        prompt = self._hash_prompt(request)
-        quarantine_ms = self._quarantine.remaining_ms(prompt, self._now)
-        if quarantine_ms > 0:
-            self._reject_submission(event, StatusCode.FAILED_PRECONDITION, _quarantine_message(quarantine_ms))
+        crashes = CrashHistory(prompt_key(request), event.submission.lost_workers, advanced=delivered_elsewhere > 0)
+        if verdict := self._quarantine.verdict(crashes, self._now):
+            self._effects.append(Deliver(event.origin, self._conviction(request.request_id, verdict, None)))
             return
         self._arrivals += 1
         budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
@@ -309,7 +301,7 @@ class RouterMachine:
             origin=event.origin,
             arrival=self._arrivals,
             deadline_at_ms=self._now + budget_ms,
-            prompt_hash=prompt,
+            crashes=crashes,
             delivered_elsewhere=delivered_elsewhere,
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
@@ -323,6 +315,10 @@ class RouterMachine:
     def _on_planned(self, event: Planned) -> None:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
+            return
+        if verdict := self._quarantine.verdict(state.crashes, self._now):
+            if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
+                self._end_request(state, self._conviction(event.request_id, verdict, state))
             return
         plan = event.plan
         if plan.obstacle is None:
@@ -413,6 +409,7 @@ class RouterMachine:
             attempt.timings = delta.timings
             started = (attempt.report(delta.index, delta.usage, attempt.first_delta_ms),)
             state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
+            self._share(self._quarantine.advanced(state.crashes, self._now))
         if state.first_usage is None:
             state.first_usage = delta.usage
             state.fingerprint = attempt.candidate.fingerprint
@@ -435,6 +432,7 @@ class RouterMachine:
                     attempt.candidate.fingerprint,
                     started,
                     delta.prompt_logprobs,
+                    lost_workers=state.crashes.lost_workers,
                 ),
             )
         )
@@ -470,6 +468,8 @@ class RouterMachine:
                 self._store_result(attempt, result)
                 outcome = Outcome.FAILED if failed else Outcome.CANCELLED
                 self._end_attempt(state, outcome, result.error or "cancelled by the worker", avoid=True)
+                if failed:
+                    self._note_interruption(state, (event.worker, result.epoch))
                 self._offer_next(state)
         elif reported > delivered:
             if self._begin_or_fence(state, Trigger.RESULT_SHORT, event):
@@ -518,8 +518,8 @@ class RouterMachine:
         if state is not None and self._begin_or_fence(state, Trigger.ROUTE_DROPPED, event):
             # Avoid the worker only if it never answered. Otherwise it has the KV cache and is the best place to resume.
             unanswered = state.phase is Phase.OFFERED
-            self._remember_dropped_route(state, _loss_weight(state))
             self._end_attempt(state, Outcome.ROUTE_DROPPED, event.reason, cancel=True, avoid=unanswered)
+            self._note_interruption(state, (event.worker, event.epoch))
             self._offer_next(state)
 
     def _on_cancelled(self, event: RequestCancelled) -> None:
@@ -545,24 +545,16 @@ class RouterMachine:
         process = (event.worker, event.epoch)
         self._failed_leaders.append(process)
         affected = [self._requests[key] for key in self._by_process.get(process, {})]
-        earliest = self._now - self.knobs.drop_window_ms
-        dropped = [(state, weight) for at, state, weight in self._dropped_routes.pop(process, ()) if at >= earliest]
-        if lost:
-            # One crash counts once per request and once per prompt, however many routes it dropped.
-            weights: dict[int, tuple[RequestState, float]] = {}
-            for state, weight in (*dropped, *((state, _loss_weight(state)) for state in affected)):
-                weights[id(state)] = (state, max(weight, weights.get(id(state), (state, 0.0))[1]))
-            prompt_weights: dict[str, float] = {}
-            for state, weight in weights.values():
-                prompt_weights[state.prompt_hash] = max(prompt_weights.get(state.prompt_hash, 0.0), weight)
-                state.worker_losses += 1
-                state.weighted_losses += weight
-            for prompt, weight in prompt_weights.items():
-                self._quarantine.record_crash(prompt, self._now, weight)
+        crashed = lost and not event.draining
+        # An unanswered offer was sent after the worker had fallen silent, so it cannot be the cause.
+        suspects = [state for state in affected if event.loss is not Loss.SILENCE or state.phase is not Phase.OFFERED]
+        if crashed:
+            for state in suspects:
+                self._note_interruption(state, process)
             # Silence always counts, because a prompt can also stall a worker without killing it.
-            if weights and event.loss is Loss.PROCESS:
-                requests = {(state.request.request_id, state.arrival): weight for state, weight in weights.values()}
-                self._presumed_crashes[process] = PresumedCrash(requests, prompt_weights)
+            self._share(self._quarantine.worker_crashed(process, self._now, presumed=event.loss is Loss.PROCESS))
+        else:
+            self._quarantine.worker_retired(process)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
         for state in affected:
             if not self._begin_or_fence(state, trigger, event):
@@ -570,29 +562,6 @@ class RouterMachine:
             outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
             self._end_attempt(state, outcome, f"worker {event.worker} {event.loss.value}", cancel=True, avoid=True)
-            self._offer_next(state)
-        if lost:
-            for state, _ in dropped:
-                self._enforce_loss_limit(state, event)
-
-    def _on_worker_connected(self, event: WorkerConnected) -> None:
-        """If this process was presumed to have crashed, only its connections broke, so take the count back."""
-        crash = self._presumed_crashes.pop((event.worker, event.epoch), None)
-        if crash is None:
-            return
-        for (request_id, arrival), weight in crash.requests.items():
-            if (state := self._requests.get(request_id)) and state.arrival == arrival:
-                state.worker_losses -= 1
-                state.weighted_losses -= weight
-        for prompt, weight in crash.prompts.items():
-            self._quarantine.retract_crash(prompt, weight)
-
-    def _enforce_loss_limit(self, state: RequestState, event: WorkerUnavailable) -> None:
-        """Fail a request that has moved to another worker, if this late crash report exhausts its loss limit."""
-        live = self._requests.get(state.request.request_id) is state
-        too_many = live and state.active is not None and state.weighted_losses >= self.knobs.max_worker_losses
-        if too_many and self._begin_or_fence(state, Trigger.WORKER_LOST, event):
-            self._end_attempt(state, Outcome.CANCELLED, f"worker {event.worker} {event.loss.value} before", cancel=True)
             self._offer_next(state)
 
     # --- Guards ---
@@ -642,17 +611,10 @@ class RouterMachine:
     # --- Actions ---
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
-        """Request a new plan, or end the request if it is complete, quarantined or out of retries."""
-        quarantine_ms = self._quarantine.remaining_ms(state.prompt_hash, self._now)
+        """Request a new plan, or end the request if it is complete or out of retries."""
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
-        elif state.weighted_losses >= self.knobs.max_worker_losses:
-            self._fail(
-                state, StatusCode.INTERNAL, f"{state.worker_losses} workers were lost while running this request"
-            )
-        elif quarantine_ms > 0:
-            self._fail(state, StatusCode.INTERNAL, _quarantine_message(quarantine_ms))
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
@@ -667,18 +629,19 @@ class RouterMachine:
             effect = PlanRequested(
                 request.request_id, state.plan_id, request, state.fingerprint, state.avoid, query_catalog
             )
+            effect, state.plan_delay_ms = replace(effect, delay_ms=state.plan_delay_ms), 0.0
             self._effects.append(
                 replace(effect, skip_fast_path=skip_fast_path, held=held, has_alternative=state.has_alternative)
             )
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
+        if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:
+            candidates = {i: state.ranked[i].candidate for i in state.remaining}
+            state.remaining = [i for i, option in candidates.items() if (option.worker, option.epoch) in allowed]
         exhausted = not state.remaining
-        must_fail = (
-            state.weighted_losses >= self.knobs.max_worker_losses
-            or state.failed_attempts >= self.knobs.max_attempts
-            or self._quarantine.remaining_ms(state.prompt_hash, self._now) > 0
-        )
+        convicted = self._quarantine.verdict(state.crashes, self._now) is not None
+        must_fail = convicted or state.failed_attempts >= self.knobs.max_attempts
         if exhausted or must_fail:
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
@@ -703,6 +666,9 @@ class RouterMachine:
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
         offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain)
+        if suspect := self._quarantine.suspect(state.crashes, self._now):
+            offer = replace(offer, suspect=suspect)
+        self._quarantine.attempt_started(state.crashes, process)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate, state.plan.prompt),
@@ -797,6 +763,7 @@ class RouterMachine:
         attempt = _active_attempt(state)
         assignment, candidate = attempt.assignment, attempt.candidate
         state.active = None
+        self._quarantine.attempt_ended(state.crashes)
         state.last_failure = detail
         state.failed_attempts += count_failure
         state.out_of_capacity = state.out_of_capacity and out_of_capacity
@@ -878,18 +845,14 @@ class RouterMachine:
         state.waiter, state.wakes_left = waiter, wakes_left - 1
         self._request_plan(state, query_catalog=state.plan.is_fast_path)
 
-    def _remember_dropped_route(self, state: RequestState, weight: float) -> None:
-        """Remember a dropped route, so that it counts as a loss if its worker turns out to have crashed.
+    def _note_interruption(self, state: RequestState, process: Process) -> None:
+        """Tell the quarantine that the process may have crashed under the request, and delay the retry if it asks."""
+        state.plan_delay_ms = self._quarantine.interrupted(state.crashes, process, self._now)
+        if state.plan_delay_ms:
+            state.remaining, state.out_of_capacity = [], False
 
-        The tunnels of a dying process break one at a time, and only the last one reports the process as lost.
-        """
-        candidate = _active_attempt(state).candidate
-        earliest = self._now - self.knobs.drop_window_ms
-        for process in [process for process, drops in self._dropped_routes.items() if drops[-1][0] < earliest]:
-            del self._dropped_routes[process]
-        drops = self._dropped_routes.setdefault((candidate.worker, candidate.epoch), [])
-        drops[:] = [drop for drop in drops if drop[0] >= earliest]
-        drops.append((self._now, state, weight))
+    def _share(self, reports: list[CrashReport]) -> None:
+        self._effects += map(ShareCrash, reports)
 
     def _store_result(self, attempt: Attempt, result: Result) -> None:
         attempt.usage, attempt.timings = result.usage, result.timings
@@ -915,6 +878,10 @@ class RouterMachine:
         if state is None:
             return ErrorDelivery(request_id, code, text, retry_after)
         return ErrorDelivery(request_id, code, text, retry_after, state.usage(), state.served())
+
+    def _conviction(self, request_id: str, verdict: Verdict, state: RequestState | None) -> ErrorDelivery:
+        error = self._error(request_id, verdict.code, verdict.detail, state)
+        return replace(error, retry_after_ms=verdict.retry_after_ms)
 
     def _reject_submission(self, event: Submitted, code: StatusCode, detail: str) -> None:
         """Answer a submission with an error without creating a request."""
@@ -970,19 +937,6 @@ def _active_attempt(state: RequestState) -> Attempt:
     if state.active is None:
         raise ControllerBugError(state.phase.value, "an attempt's event", "no attempt is active")
     return state.active
-
-
-def _quarantine_message(remaining_ms: float) -> str:
-    return f"prompt quarantined after repeated worker crashes; retry in {max(1, round(remaining_ms / 1000))} s"
-
-
-def _loss_weight(state: RequestState) -> float:
-    """Return how much a worker crash counts against a request.
-
-    A crash before the reply counts less: when workers fail together, a resume is often offered to one that is already
-    dead. It still counts, because an offer alone can crash a worker.
-    """
-    return UNANSWERED_LOSS_WEIGHT if state.phase is Phase.OFFERED else 1.0
 
 
 def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:

@@ -20,6 +20,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.router.effects import AttemptRecord, Decision
 from segue.controller.router.fair_queue import Waiter
+from segue.controller.router.quarantine import CrashHistory
 from segue.controller.routing.plan import HeldPrefix, Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
@@ -81,7 +82,7 @@ class RequestState:
     origin: int  # The interpreter's id of the submission.
     arrival: int  # Sequence number for queue ordering.
     deadline_at_ms: float
-    prompt_hash: str
+    crashes: CrashHistory
     delivered_elsewhere: int  # Output tokens at the end of `request.tokens` from earlier submissions.
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
     sliced: bool = False  # Whether the submission is one slice of a longer output.
@@ -91,12 +92,11 @@ class RequestState:
     attempt_number: int = 0
     failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
     offer_timeout_factor: int = 1  # Doubles with each offer that times out.
-    worker_losses: int = 0
-    weighted_losses: float = 0.0  # Worker losses, with unanswered offers counted at a lower weight.
     avoid: tuple[str, ...] = ()  # Workers that recently failed this request.
     active: Attempt | None = None
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
+    plan_delay_ms: float = 0.0  # Applies to the next plan only.
     # The current plan.
     plan_id: int = 0
     plan: Plan = NO_PLAN
@@ -182,6 +182,7 @@ class RequestState:
             tier=planned if self.first_usage is None else _tier_used(planned, self.first_usage),
             timings=first.timings,
             predicted_ttft_ms=first.candidate.ttft_ms,
+            lost_workers=self.crashes.lost_workers,
         )
 
     def decision(self) -> Decision:

@@ -18,7 +18,7 @@ from typing import Any, Literal, TypeVar
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from segue.contracts.v1 import chunks_pb2, common_pb2, registration_pb2, router_pb2, worker_pb2
+from segue.contracts.v1 import chunks_pb2, common_pb2, crashes_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller import catalog_facts, protocol
 from segue.controller.errors import EncodingError, LocalOnlyError
 
@@ -63,6 +63,7 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.LayerGroup: registration_pb2.LayerGroup,
     catalog_facts.Model: registration_pb2.Model,
     catalog_facts.Endpoint: registration_pb2.Endpoint,
+    catalog_facts.CrashReport: crashes_pb2.CrashReport,
     catalog_facts.Receipt: chunks_pb2.Receipt,
     catalog_facts.Replica: chunks_pb2.Replica,
     catalog_facts.Chunk: chunks_pb2.Chunk,

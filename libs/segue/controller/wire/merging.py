@@ -44,6 +44,7 @@ def merge_deliveries(first: bytes, second: bytes) -> bytes | None:
     if left.request_id != right.request_id or not _extend(left.tokens, right.tokens):
         return None
     left.tokens.started.extend(right.tokens.started)
+    left.tokens.lost_workers = right.tokens.lost_workers
     return merged.SerializeToString()
 
 
@@ -55,7 +56,8 @@ def merge_token_deliveries(first: Delivery, second: Delivery) -> TokensDelivery 
     if not consecutive:
         return None
     tokens, logprobs = first.tokens + second.tokens, first.logprobs + second.logprobs
-    return replace(first, usage=second.usage, tokens=tokens, logprobs=logprobs, started=first.started + second.started)
+    merged = replace(first, tokens=tokens, logprobs=logprobs, started=first.started + second.started)
+    return replace(merged, usage=second.usage, lost_workers=second.lost_workers)
 
 
 def _extend(

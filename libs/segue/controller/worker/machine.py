@@ -395,6 +395,12 @@ class WorkerMachine:
             return DeclineReason.DRAINING, "the worker is draining"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
+        if offer.suspect and any(
+            other.offer.suspect not in (0, offer.suspect) and not other.generated_tokens
+            for other in self._assignments.values()
+        ):
+            # If both ran and this worker crashed, routers could not tell which of them to quarantine.
+            return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
         # A resumed stream goes to the front of the engine's queue, so the queue's length does not concern it.

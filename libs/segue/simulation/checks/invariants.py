@@ -33,7 +33,7 @@ class Invariant(StrEnum):
     """A router accepts a heartbeat exactly if it is the newest from the newest process, on that worker's tunnel."""
 
     CRASH_LIMIT = "crash-limit"
-    """A request that crashes workers is retried only a bounded number of times."""
+    """A request that crashes workers is retried only a bounded number of times, and no other fails for it."""
 
     NO_EXCEPTION = "no-exception"
     """Neither the code under test nor the simulator raises an unexpected exception."""

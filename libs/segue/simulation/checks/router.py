@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 from segue.controller.discovery import WorkerUnavailable
 from segue.controller.feedback import LoadReleased, OfferAccepted
-from segue.controller.protocol import AssignmentId, ErrorDelivery, Process, TokensDelivery
+from segue.controller.protocol import AssignmentId, ErrorDelivery, Process, ResultStatus, TokensDelivery
 from segue.controller.router import events
 from segue.controller.router.effects import (
     CancelTimer,
@@ -84,7 +84,7 @@ class RouterChecker:
         self._by_origin: dict[int, TrackedRequest] = {}
         self._timers: set[TimerId] = set()
         self._holds: dict[TimerId, Hold] = {}
-        self._had_dropped_route: set[Process] = set()
+        self._had_interruption: set[Process] = set()
 
     def phase_for(self, event: events.RouterEvent) -> Phase:
         """Return the current phase of the request that `event` is about."""
@@ -153,7 +153,7 @@ class RouterChecker:
             case WorkerUnavailable():
                 process = (event.worker, event.epoch)
                 applies = bool(self._attempts_on(process))
-                if not applies and (process in self._had_dropped_route or self._is_awaited(process)):
+                if not applies and (process in self._had_interruption or self._is_awaited(process)):
                     return _Expected.ANYTHING
             case _:
                 return _Expected.ANYTHING
@@ -192,7 +192,9 @@ class RouterChecker:
                 self.requests[request_id].planning = False
                 self.requests[request_id].hold = event.plan.hold
             case events.RouteDropped():
-                self._had_dropped_route.add((event.worker, event.epoch))
+                self._had_interruption.add((event.worker, event.epoch))
+            case events.ResultReceived(worker, result) if result.status is ResultStatus.FAILED:
+                self._had_interruption.add((worker, result.epoch))
             case events.OfferTimedOut():
                 self._remove_timer(TimerId(TimerKind.OFFER, request_id, event.assignment.attempt))
             case events.HoldExpired():

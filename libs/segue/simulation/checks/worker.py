@@ -31,6 +31,7 @@ _QUEUE_MARGIN_RATIO = 0.5
 @dataclass(slots=True)
 class _TrackedAssignment:
     tunnel: int
+    suspect: int = 0  # Reset by the first token.
     accepted: bool = False
     running: bool = False
     closed: bool = False  # Ended or cancelled, but not yet released.
@@ -95,6 +96,8 @@ class WorkerChecker:
         offer, spec = event.offer, self._spec
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
         is_new = len(offer.request.tokens) == offer.request.output_start
+        suspects = {state.suspect for state in self.assignments.values()}
+        has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
         conditions = {
             DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
             DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
@@ -102,13 +105,13 @@ class WorkerChecker:
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
             DeclineReason.DRAINING: self._draining,
-            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests,
+            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests or has_other_suspect,
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
         match answers:
             case [Reserve(reserved)] if reserved == offer and not reasons:
-                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel)
+                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel, offer.suspect)
                 return
             case [Reply(reply=reply)] if reply.assignment == offer.assignment and not reply.accepted:
                 # An attempt that has already ended is a duplicate too, but this model does not remember those.
@@ -130,6 +133,7 @@ class WorkerChecker:
             case EmitDelta(delta=delta):
                 if not self._open_assignment(delta.assignment, effect).accepted:
                     raise self._violation(f"{delta.assignment} sent tokens before it was accepted")
+                self.assignments[delta.assignment].suspect = 0
             case EmitResult(result=result):
                 state = self._open_assignment(result.assignment, effect)
                 if not state.accepted and result.status is not ResultStatus.CANCELLED:

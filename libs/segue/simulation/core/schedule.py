@@ -67,6 +67,8 @@ class RequestSpec:
         output_tokens: The number of tokens generated before stopping, or -1 for `max_new_tokens`.
         router: Index of the router that ingress tries first.
         crashes_worker: Whether a worker crashes when it finishes the prefill (a "query of death").
+        crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
+        crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
     """
 
     name: str
@@ -82,6 +84,8 @@ class RequestSpec:
     model: str = "m"
     router: int = 0
     crashes_worker: bool = False
+    crashes_every: int = 0
+    crashes_at: int = 0
 
     @property
     def prompt_tokens(self) -> int:

@@ -140,7 +140,9 @@ def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]
                 priority=rng.randint(0, 1),
                 model="m" if rng.random() > 0.01 else "unknown-model",
                 router=rng.randrange(settings.routers),
-                crashes_worker=rng.random() < 0.03,
+                crashes_worker=(poison := rng.random()) < 0.03,
+                crashes_every=int(0.03 <= poison < 0.04),
+                crashes_at=2 * int(0.04 <= poison < 0.05),
             )
         )
     return tuple(requests)

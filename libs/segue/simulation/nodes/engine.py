@@ -209,8 +209,7 @@ class Engine:
         if end < job.input_length:
             self._schedule_prefill(job)
         elif job.spec.crashes_worker:
-            self._env.record_worker_crash(job.spec.name)
-            self._host.crash(_CRASH_DOWNTIME_MS)
+            self._crash(job)
         else:
             job.stage, job.decode_start_ms = _Stage.DECODE, self._env.queue.now
             self._host.feed(events.PrefillDone(job.assignment, job.input_length - job.cached))
@@ -226,11 +225,19 @@ class Engine:
         self._schedule_step(job, count * self._ms_per_token("decode"), self._on_decoded, count)
 
     def _on_decoded(self, job: _Job, count: int) -> None:
+        every, at = job.spec.crashes_every, job.spec.crashes_at
+        if 0 < every <= len(job.tokens) - job.input_length or 0 < at < job.output_index + count:
+            self._crash(job)
+            return
         sampled = workload.output_tokens(job.spec, job.output_index, job.output_index + count)
         job.tokens += sampled
         self._compute(job, len(job.tokens) - 1, sampled)  # The last sampled token has no KV cache yet.
         self._host.feed(events.TokensSampled(job.assignment, sampled))
         self._schedule_decode(job)
+
+    def _crash(self, job: _Job) -> None:
+        self._env.record_worker_crash(job.spec.name)
+        self._host.crash(_CRASH_DOWNTIME_MS)
 
     def _compute(self, job: _Job, end: int, sampled: tuple[int, ...] = ()) -> None:
         self._host.checkpoint(self._cache.compute(job.assignment, job.tokens[:end], job.computed, sampled))

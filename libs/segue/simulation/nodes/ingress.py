@@ -49,6 +49,7 @@ class Call:
     stream: _Stream | None = None
     delivered: list[int] = field(default_factory=list)
     fingerprint: str = ""
+    lost_workers: int = 0
     cancelled: bool = False
     ttft_ms: float | None = None
     outcome: str = ""  # "completed", "cancelled", "no-router" or a status code name. Empty until the call ends.
@@ -121,7 +122,8 @@ class Ingress:
     def _open_stream(self, call: Call, router: RouterNode) -> _Stream:
         stream = _Stream(router, router.incarnation, next(self._origins))
         request = workload.build_request(call.spec, tuple(call.delivered), self._remaining_ms(call))
-        event = Submitted(Submission(request, len(call.delivered), call.fingerprint), stream.origin)
+        submission = Submission(request, len(call.delivered), call.fingerprint, lost_workers=call.lost_workers)
+        event = Submitted(submission, stream.origin)
         self._send(stream, router.submit, event, partial(self._on_delivery, call, stream))
         return stream
 
@@ -139,7 +141,7 @@ class Ingress:
         match delivery:
             case TokensDelivery():
                 call.delivered.extend(delivery.tokens)
-                call.fingerprint = delivery.fingerprint
+                call.fingerprint, call.lost_workers = delivery.fingerprint, delivery.lost_workers
                 if call.ttft_ms is None:
                     call.ttft_ms = self._env.queue.now - call.spec.at_ms
             case CompletedDelivery():

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from segue.controller import discovery
+from segue.controller.catalog_facts import CrashReport
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
 from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
@@ -34,6 +35,7 @@ from segue.controller.router.effects import (
     SendCancel,
     SendOffer,
     SetTimer,
+    ShareCrash,
     TimerId,
     TimerKind,
 )
@@ -41,6 +43,7 @@ from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import RoutingKnobs
+from segue.simulation.checks.crashes import CrashChecker
 from segue.simulation.checks.heartbeats import HeartbeatChecker
 from segue.simulation.checks.invariants import Invariant
 from segue.simulation.checks.router import RouterChecker
@@ -73,6 +76,7 @@ class RouterNode(SimulatedProcess):
         )
         self.planner = Planner(self.env, self.fleet)
         self.checker = RouterChecker(self.machine, self.env.requests)
+        self._crash_checker = CrashChecker(knobs.max_worker_losses)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
         self._timers: dict[TimerId, SetTimer] = {}
@@ -85,6 +89,8 @@ class RouterNode(SimulatedProcess):
         self.cancelled_timers: deque[TimerId] = deque(maxlen=8)
         self.understate_next_usage = False
 
+        self._id = f"{self.name}/{self.incarnation}"
+        self.env.watch_crashes(self.name, self._on_crash_report)
         self._tick()
         for worker in self.env.network.workers:
             self.env.network.connect(self, worker)
@@ -132,6 +138,10 @@ class RouterNode(SimulatedProcess):
                 self.apply_discovery(effects)
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
+
+    def _on_crash_report(self, report: CrashReport) -> None:
+        if self.alive and report.router != self._id:
+            self.feed(events.CrashReported(report))
 
     def _is_fully_delivered(self, result: Result) -> bool:
         # Understating usage while tokens are still missing would truncate the output, which no router could detect.
@@ -202,6 +212,7 @@ class RouterNode(SimulatedProcess):
         phase_before = self.checker.phase_for(event)
         effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("router", self.name, event, effects)
+        self._crash_checker.check(event, effects, self.checker.active)
         self.checker.check(event, effects, phase_before)
         for effect in effects:
             self._apply(effect)
@@ -221,7 +232,9 @@ class RouterNode(SimulatedProcess):
                 if self._timers.pop(effect.timer, None) is not None:
                     self.cancelled_timers.append(effect.timer)
             case PlanRequested():
-                self.call_later(self.planner.latency_ms(effect), self._deliver_plan, effect)
+                self.call_later(effect.delay_ms + self.planner.latency_ms(effect), self._deliver_plan, effect)
+            case ShareCrash():
+                self.env.share_crash(replace(effect.report, router=self._id))
             case SendOffer():
                 self._send_offer(effect)
             case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:

@@ -10,6 +10,7 @@ from typing import Any
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
     chunks_pb2,
+    crashes_pb2,
     decisions_pb2,
     maintenance_pb2,
     registration_pb2,
@@ -19,6 +20,7 @@ from segue.s3.async_client import AsyncS3Client
 from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.listing import list_chunks
@@ -56,6 +58,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     usage: UsageRecorder
     retentions: Retentions
     collector: Collector
+    crashes: CrashLog
     decisions: DecisionLog
     responses: ResponseStore
 
@@ -198,6 +201,24 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
             async with aclosing(Rebuild(self.etcd, self.keys, self.store, self.publisher, request).run()) as messages:
                 async for message in messages:
                     yield message
+
+    # Worker crashes
+
+    async def ReportCrash(
+        self, request: crashes_pb2.ReportCrashRequest, context: Any
+    ) -> crashes_pb2.ReportCrashResponse:
+        with rpc_scope(self.metrics, "ReportCrash"):
+            await self.crashes.add(request.report)
+            return crashes_pb2.ReportCrashResponse()
+
+    async def WatchCrashes(
+        self, request: crashes_pb2.WatchCrashesRequest, context: Any
+    ) -> AsyncIterator[crashes_pb2.CrashReports]:
+        with rpc_scope(self.metrics, "WatchCrashes"):
+            async with aclosing(self.crashes.subscribe()) as updates:
+                async for reports in updates:
+                    yield reports
+            raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
     # Routing decisions
 

@@ -4,7 +4,7 @@
 - Chunks: `publish`, `lookup` and `listing`.
 - SSD copies: `replicas` (where copies are) and `removals` (the copies that workers must delete).
 - Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
-- Routing history: `decisions`.
+- Routing history: `decisions`, and `crashes` (the input to the routers' quarantine).
 - Storage quotas: `response_bytes`.
 
 All of them use `schema` for keys and encodings, `validation` for request fields and `access` for retried writes.

@@ -16,6 +16,7 @@
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
     deleted-responses/<owner>/<id>             empty                                      lease
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
+    crashes/<worker>/<epoch>/<router>          protobuf StoredCrashReport                 lease
     buckets/<name>                             the bucket's ownership marker              permanent
     locks/collection                           the process that is collecting garbage     lease
 
@@ -126,6 +127,13 @@ class Keys:
     @property
     def decisions(self) -> bytes:
         return self._join("decisions", "")
+
+    def crash(self, worker: str, epoch: int, router: str) -> bytes:
+        return self._join("crashes", worker, str(epoch), router)
+
+    @property
+    def crashes(self) -> bytes:
+        return self._join("crashes", "")
 
     def bucket(self, name: str) -> bytes:
         return self._join("buckets", name)

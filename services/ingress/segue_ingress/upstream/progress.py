@@ -59,6 +59,7 @@ class Progress:
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
         self._usage_is_final = False
         self._fingerprint = ""
+        self._lost_workers = 0
 
     @property
     def slice_finished(self) -> bool:
@@ -106,6 +107,7 @@ class Progress:
             fingerprint=self._fingerprint,
             last_attempt=self._last_attempt,
             sliced=self._sliced,
+            lost_workers=self._lost_workers,
         )
 
     def add_delivery(self, delivery: TokensDelivery) -> TokenBatch:
@@ -124,6 +126,7 @@ class Progress:
         self.delivered += new_tokens
         if new_tokens:
             self._fingerprint = delivery.fingerprint
+            self.update_lost_workers(delivery.lost_workers)
             for report in delivery.started:
                 self._add_attempt(report)
         scores_prompt = not overlap and delivery.HasField("prompt_logprobs")
@@ -136,6 +139,10 @@ class Progress:
             self.usage = usage
         elif self.usage is not None:
             self.usage.generated_tokens = usage.generated_tokens
+
+    def update_lost_workers(self, count: int) -> None:
+        """Record how many workers have crashed under the request, so that the next submission goes on counting."""
+        self._lost_workers = count
 
     def router_lost(self) -> None:
         """Count a failover, and prepare for deliveries from the next router."""

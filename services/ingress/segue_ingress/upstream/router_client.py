@@ -68,11 +68,13 @@ class SharedPrompt:
     """Lets the choices of one prompt share its KV cache pages. Pass the same instance to `generate` for each.
 
     The first choice computes the prompt. The others wait for its first token, and then ask for the same worker.
+    All use one router, which can then limit how many workers they reach if the prompt crashes them.
     """
 
     claimed: bool = False
     computed: asyncio.Event = field(default_factory=asyncio.Event)
     worker: str = ""
+    tunnel: Tunnel | None = None
     logprobs: Sequence[TokenLogprobs] = ()
 
 
@@ -183,25 +185,32 @@ class RouterClient:
             more = True
             while more:
                 async with gate(progress.slice_remaining):
-                    more = await self._run_slice(progress, spans, on_batch) and progress.next_slice()
+                    more = await self._run_slice(progress, spans, on_batch, shared) and progress.next_slice()
         finally:
             shared.computed.set()
         return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
-    async def _run_slice(self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback) -> bool:
+    async def _run_slice(
+        self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, shared: SharedPrompt
+    ) -> bool:
         """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation."""
         timeout_s = progress.request.deadline_ms / 1_000
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
-                return await self._run_with_failover(progress, spans, on_tokens, deadline)
+                return await self._run_with_failover(progress, spans, on_tokens, shared, deadline)
         except TimeoutError:
             if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
     async def _run_with_failover(
-        self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, deadline: float
+        self,
+        progress: Progress,
+        spans: _SubmissionSpans,
+        on_tokens: TokenCallback,
+        shared: SharedPrompt,
+        deadline: float,
     ) -> bool:
         tunnel: Tunnel | None = None
         lost_router = False
@@ -210,7 +219,8 @@ class RouterClient:
             if (losses := progress.routers_used - 1) > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
-                tunnel = await self._tunnels.pick(self._router_wait_s, avoid=tunnel, refused=refusals.tunnels)
+                tunnel = await self._tunnels.pick(self._router_wait_s, tunnel, refusals.tunnels, prefer=shared.tunnel)
+                shared.tunnel = tunnel
             except NoRouterError as error:
                 raise errors.unavailable(f"No router is connected: {error}.") from None
             if lost_router:
@@ -294,6 +304,8 @@ class RouterClient:
                         return True
                     case "error":
                         ended_at_router = True
+                        if delivery.error.served.attempts:
+                            progress.update_lost_workers(delivery.error.served.lost_workers)
                         if delivery.error.refused:
                             raise _RouterRefusedError(delivery.error.message)
                         too_long = _STATUS_CODES.get(delivery.error.code) is grpc.StatusCode.OUT_OF_RANGE
@@ -342,8 +354,11 @@ def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.Ap
     """Map a router's gRPC status code to an HTTP error."""
     retry_after_s = error.retry_after_ms / 1_000 or 1.0
     match _STATUS_CODES.get(error.code):
-        case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.FAILED_PRECONDITION:
+        case grpc.StatusCode.INVALID_ARGUMENT:
             return errors.bad_request(error.message)
+        case grpc.StatusCode.FAILED_PRECONDITION:
+            # The prompt may be innocent, and clients never retry a 400. A retry that comes too early costs no worker.
+            return errors.unavailable(error.message, retry_after_s, code="prompt_quarantined")
         case grpc.StatusCode.OUT_OF_RANGE:
             return errors.bad_request(error.message, code="context_length_exceeded")
         case grpc.StatusCode.NOT_FOUND:

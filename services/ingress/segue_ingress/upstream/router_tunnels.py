@@ -88,8 +88,14 @@ class RouterTunnels:
         """Return whether a router is connected through a tunnel that is not in `tunnels`."""
         return any(tunnel.closed is None and tunnel not in tunnels for tunnel in self._up)
 
-    async def pick(self, timeout_s: float, avoid: Tunnel | None = None, refused: Collection[Tunnel] = ()) -> Tunnel:
-        """Return the next tunnel in round-robin order.
+    async def pick(
+        self,
+        timeout_s: float,
+        avoid: Tunnel | None = None,
+        refused: Collection[Tunnel] = (),
+        prefer: Tunnel | None = None,
+    ) -> Tunnel:
+        """Return `prefer` if it is as good as any, or else the next tunnel in round-robin order.
 
         `avoid` is returned only if all others are in `refused`, and one of those only if there is no other.
 
@@ -107,6 +113,8 @@ class RouterTunnels:
         preferred = [tunnel for tunnel in live if tunnel is not avoid] or live
         # Use a degraded tunnel only if there is no healthy one.
         preferred = [tunnel for tunnel in preferred if not tunnel.health.reasons] or preferred
+        if prefer is not None and prefer in preferred:
+            return prefer
         self._round_robin += 1
         return preferred[self._round_robin % len(preferred)]
 

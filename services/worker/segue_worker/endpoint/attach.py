@@ -62,7 +62,7 @@ class AttachServer:
         self._config = config or TunnelConfig()
         self._tunnels: dict[int, Tunnel] = {}
         self._readers: set[asyncio.Task[None]] = set()
-        self._closing = False
+        self._close_reason: CloseReason | None = None
 
     async def __aenter__(self) -> Self:
         await self.registry.__aenter__()
@@ -78,11 +78,15 @@ class AttachServer:
             await asyncio.wait(self._readers)
         await self.registry.__aexit__(exc_type, error, traceback)
 
-    def close(self) -> None:
-        """Close all tunnels gracefully and refuse new ones. It is safe to call this again."""
-        self._closing = True
+    def close(self, *, crashed: bool = False) -> None:
+        """Close all tunnels and refuse new ones. It is safe to call this again.
+
+        Args:
+            crashed: Make routers count this as a crash, which a request may have caused, and not as a drain.
+        """
+        self._close_reason = self._close_reason or (CloseReason.PEER_LOST if crashed else CloseReason.SHUTDOWN)
         for tunnel in tuple(self._tunnels.values()):
-            tunnel.close(CloseReason.SHUTDOWN, "the worker is shutting down")
+            tunnel.close(self._close_reason, "the worker is shutting down")
 
     async def serve(self, carrier: Carrier, context: Any) -> None:
         """Handle one Attach call until its tunnel closes."""
@@ -93,7 +97,7 @@ class AttachServer:
         self._tunnels[tunnel.tunnel_id] = tunnel
         metadata: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
         self._heartbeats.add_tunnel(tunnel, str(metadata.get(ROUTER_KEY, "")))
-        if self._closing:
+        if self._close_reason is not None:
             self.close()
         try:
             await serve_tunnel(tunnel, context)

@@ -1,4 +1,4 @@
-"""Retries, resumes, queueing and quarantine in the router machine. The fault simulator covers random interleavings."""
+"""Retries, resumes and queueing in the router machine. The fault simulator covers random interleavings."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ from segue.controller.protocol import (
     GenerationRequest,
     OfferReply,
     RankedCandidate,
-    Result,
-    ResultStatus,
     Served,
     StatusCode,
     Tier,
@@ -181,7 +179,7 @@ def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> 
         (AttemptReport(2, "b", 1, 2, Tier.OBJECT, restored, Timings(restore_ms=70), 80.0, 75.0),),
     ]
     assert isinstance(driver.terminal, CompletedDelivery)
-    assert driver.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0)
+    assert driver.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0, 1)
 
 
 @pytest.mark.parametrize(
@@ -245,60 +243,6 @@ def test_result_without_tokens_completes_the_request(answered: bool) -> None:
         driver.reply()
     driver.result(0, FinishReason.STOP)
     assert isinstance(driver.terminal, CompletedDelivery)
-
-
-def test_two_worker_crashes_fail_the_request_and_quarantine_its_prompt() -> None:
-    driver = Driver()
-    driver.submit(request("r"))
-    driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"))
-    driver.reply()
-    driver.lose()
-    assert driver.offer.candidate.worker == "b"
-    driver.reply()
-    driver.lose(Loss.SILENCE)
-    final = driver.terminal
-    assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INTERNAL and "r" in final.message
-    assert len(driver.all(effects.SendOffer)) == 2  # The third worker is spared.
-
-    def refused(value: GenerationRequest) -> bool:
-        driver.log.clear()
-        driver.submit(value)
-        return bool(driver.all(effects.Deliver))
-
-    assert refused(request("again"))
-    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.FAILED_PRECONDITION
-    assert not refused(request("longer", 6))  # A longer prompt with the same prefix is not quarantined.
-    driver.now += 600_000
-    assert not refused(request("later"))
-
-
-@pytest.mark.parametrize("cause", ["retired", "dropped", "failed", "declined"])
-def test_failures_other_than_crashes_do_not_quarantine(cause: str) -> None:
-    driver = Driver()
-    driver.submit(request("r"))
-    for _ in range(4):
-        driver.plan(candidate_on("a"))
-        offer = driver.offer
-        if cause == "retired":
-            driver.lose(Loss.RETIRED)
-        elif cause == "dropped":
-            driver.feed(events.RouteDropped(offer.assignment, "a", 1))
-        elif cause == "failed":
-            driver.feed(events.ResultReceived("a", Result(offer.assignment, 1, ResultStatus.FAILED, error="x")))
-        else:
-            driver.reply(False, DeclineReason.WRONG_EPOCH)
-    driver.submit(request("other"), origin=2)
-    assert driver.machine.phase("other") is Phase.PLANNING
-
-
-def test_crash_counts_once_per_prompt() -> None:
-    driver = Driver()
-    for name, origin in (("x", 1), ("y", 2)):
-        driver.submit(request(name), origin=origin)
-        driver.plan(candidate_on("a"), request_id=name)
-    driver.lose()
-    driver.submit(request("z"), origin=3)
-    assert driver.machine.phase("z") is Phase.PLANNING
 
 
 def test_attempt_limit_resets_after_progress() -> None:
@@ -553,36 +497,6 @@ def test_tenant_salt_is_not_in_any_repr() -> None:
     assert AssignmentId("r", 1) < AssignmentId("r", 2)
 
 
-def test_request_survives_workers_that_crash_together() -> None:
-    """The second worker is lost before it answers the offer, which counts as only half a loss."""
-    driver = Driver()
-    driver.submit(request("r", 3, 50))
-    driver.plan(candidate_on("a"), candidate_on("b"))
-    driver.reply()
-    driver.delta(7)
-    driver.lose()
-    driver.plan(candidate_on("b"))
-    driver.lose()
-    assert driver.machine.phase("r") is Phase.PLANNING
-    driver.plan(candidate_on("a", epoch=2))
-    driver.reply()
-    driver.delta(8)
-    driver.lose()
-    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.INTERNAL
-
-
-def test_request_whose_offer_crashes_workers_is_quarantined() -> None:
-    driver = Driver()
-    driver.submit(request("r"))
-    for name in "abcd":
-        driver.plan(candidate_on(name))
-        driver.lose()
-    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.INTERNAL
-    driver.log.clear()
-    driver.submit(request("again"))
-    assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is StatusCode.FAILED_PRECONDITION
-
-
 def test_offer_measurement_and_record_carry_the_prediction() -> None:
     driver = Driver()
     driver.submit(request("r"))
@@ -597,70 +511,9 @@ def test_offer_measurement_and_record_carry_the_prediction() -> None:
     assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == predicted
 
 
-def test_route_dropped_just_before_a_crash_counts_as_a_loss() -> None:
-    """A process with several tunnels loses them one by one: the first only drops routes."""
-    driver = Driver()
-    driver.submit(request("r"))
-    driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"))
-    driver.reply()
-    driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "tunnel lost"))
-    driver.feed(events.RouteDropped(driver.offer.assignment, "a", 1, "tunnel lost"))  # A stale repeat.
-    driver.feed(WorkerUnavailable("a", 1, Loss.PROCESS))
-    assert driver.worker_of(driver.offer) == "b"
-    driver.reply()
-    driver.feed(events.RouteDropped(driver.offer.assignment, "b", 1, "tunnel lost"))
-    third = driver.offer
-    assert third.candidate.worker == "c"
-    emitted = driver.feed(WorkerUnavailable("b", 1, Loss.PROCESS))
-    assert any(
-        isinstance(effect, effects.SendCancel) and effect.cancel.assignment == third.assignment for effect in emitted
-    )
-    delivery = driver.last(effects.Deliver).delivery
-    assert isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.INTERNAL
-
-
-def test_route_dropped_long_before_a_crash_or_at_retirement_is_no_loss() -> None:
-    for loss, later_ms in ((Loss.PROCESS, 60_000.0), (Loss.RETIRED, 1.0)):
-        driver = Driver()
-        driver.submit(request("r", deadline_ms=600_000))
-        driver.plan(candidate_on("a"), candidate_on("b"), candidate_on("c"), candidate_on("d"))
-        for worker in ("a", "b", "c"):
-            driver.reply()
-            driver.feed(events.RouteDropped(driver.offer.assignment, worker, 1, "tunnel lost"))
-            driver.now += later_ms
-            driver.feed(WorkerUnavailable(worker, 1, loss))
-        assert driver.worker_of(driver.offer) == "d"
-
-
 def test_duplicate_attempt_number_is_retried_with_the_next() -> None:
     driver = Driver()
     driver.submit(request("r"))
     driver.plan(candidate_on("a"), candidate_on("b"))
     driver.reply(False, DeclineReason.DUPLICATE)
     assert (driver.worker_of(driver.offer), driver.offer.assignment.attempt) == ("a", 2)
-
-
-def test_queued_request_fails_when_its_prompt_is_quarantined() -> None:
-    driver = Driver()
-    driver.submit(request("crasher"))
-    driver.plan(candidate_on("a"), candidate_on("b"))
-    enqueue(driver, "same prompt")
-    for _ in range(2):
-        driver.reply()
-        driver.lose()
-    final = driver.last(effects.Deliver).delivery
-    assert isinstance(final, ErrorDelivery) and final.request_id == "same prompt" and "quarantined" in final.message
-
-
-@pytest.mark.parametrize(
-    ("loss", "epoch", "survives"), [(Loss.PROCESS, 1, True), (Loss.PROCESS, 2, False), (Loss.SILENCE, 1, False)]
-)
-def test_only_a_reconnect_of_the_same_process_retracts_a_crash(loss: Loss, epoch: int, survives: bool) -> None:
-    driver = Driver()
-    driver.submit(request("r"))
-    for worker in "ab":
-        driver.plan(candidate_on(worker))
-        driver.reply()
-        driver.lose(loss)
-        driver.feed(events.WorkerConnected(worker, epoch))
-    assert driver.machine.phase("r") is (Phase.PLANNING if survives else Phase.DONE)

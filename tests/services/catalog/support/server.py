@@ -180,7 +180,8 @@ async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCat
     server = GrpcServer("127.0.0.1:0", Transport())
     server.add(servicer, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
     await server.start()
-    watches = [asyncio.create_task(watcher.run()) for watcher in (servicer.endpoint_watcher, servicer.removal_watcher)]
+    watchers = (servicer.endpoint_watcher, servicer.removal_watcher, servicer.crashes)
+    watches = [asyncio.create_task(watcher.run()) for watcher in watchers]
     channel = open_channel(server.target, Transport())
     try:
         yield RunningCatalog(catalog_pb2_grpc.CatalogStub(channel), server.target, settings, servicer, registry, clock)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import grpc
 
 from segue.continuation.chain import chunks_after, root, tails_after
-from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, decisions_pb2, registration_pb2
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, crashes_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor
 from tests.services.router.support.pki import bind
@@ -62,6 +62,13 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                     await self._changed.wait_for(lambda last=revision: self.revision != last)
         finally:
             self.watchers -= 1
+
+    async def WatchCrashes(self, request: object, context: object) -> AsyncIterator[crashes_pb2.CrashReports]:
+        yield crashes_pb2.CrashReports()
+        await asyncio.Event().wait()
+
+    async def ReportCrash(self, request: object, context: object) -> crashes_pb2.ReportCrashResponse:
+        return crashes_pb2.ReportCrashResponse()
 
     async def ResolveName(
         self, request: registration_pb2.ResolveNameRequest, context: grpc.aio.ServicerContext

@@ -1,0 +1,155 @@
+"""Prompts that crash real workers, sent again and again through two routers. See `tests/support/poison`."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import grpc
+import pytest
+
+from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2, router_pb2_grpc
+from segue.controller.protocol import GenerationRequest
+from segue.controller.router.quarantine import prompt_key
+from segue.service.access import Role
+from segue_cli.demo.admin_client import describe
+from tests.e2e.support import print_log
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.router_client import NotCompletedError, Tenant, generate
+from tests.support.streams import RecordedStream, record_stream
+
+pytestmark = pytest.mark.slow
+
+IN_PREFILL, AT_POSITION, EVERY, ENGINE_FAILS = ([400, mode] for mode in (1, 2, 3, 4))
+LONG = {"max_tokens": 400, "ignore_eos": True}
+
+
+@dataclass(frozen=True)
+class Poisoned:
+    """A cluster of six echo workers and two routers, whose ingress cuts outputs into slices of 32 tokens."""
+
+    deployment: Deployment
+    log: Path
+
+    @property
+    def kills(self) -> int:
+        """The number of workers that prompts have crashed in this test."""
+        return len(self.log.read_text().splitlines())
+
+    async def ask(self, router: int, tenant: str, prompt: list[int]) -> str:
+        """Send a prompt straight to one router, and return the error or "completed"."""
+        cluster = self.deployment.cluster
+        async with cluster.open_channel(cluster.router_targets[router], Role.ROUTER) as channel:
+            stub = router_pb2_grpc.RouterStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+            try:
+                await generate(stub, self.deployment.model, Tenant(tenant, cluster.tenant_secret), prompt, new=4)
+            except (NotCompletedError, grpc.aio.AioRpcError) as error:
+                return str(error)
+        return "completed"
+
+    async def assert_refused(self, prompt: list[int]) -> None:
+        for _ in self.deployment.cluster.routers:  # The ingress takes them in turn.
+            refused = await record_stream(self.deployment, prompt, LONG)
+            assert (refused.status, json.loads(refused.errors[0])["error"]["code"]) == (503, "prompt_quarantined")
+
+
+@pytest.fixture(scope="module")
+async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Poisoned]:
+    log = tmp_path_factory.mktemp("poison") / "kills"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support/poison"), prepend=os.pathsep)
+        patch.setenv("POISON_LOG", str(log))
+        async with deploy(
+            "tiny",
+            engine="echo",
+            workers=6,
+            routers=2,
+            worker_settings={"kv_cache_bytes": "64MiB", "echo_decode_ms": "10"},
+            router_settings=RELAXED_ROUTER_SETTINGS,
+            ingress_settings={"output_slice_tokens": "32"},
+            sink=print_log,
+        ) as deployment:
+            yield Poisoned(deployment, log)
+
+
+@pytest.fixture
+async def cluster(running: Poisoned) -> Poisoned:
+    await running.deployment.wait_until_healthy()
+    running.log.write_text("")
+    return running
+
+
+@pytest.mark.parametrize(
+    ("prompt", "max_kills"),
+    [([*IN_PREFILL, 1], 2), ([*ENGINE_FAILS, 1], 2), ([*AT_POSITION, 20], 5), ([*EVERY, 10], 5)],
+    ids=["prefill", "engine-fails", "fixed-position", "every-ten-tokens"],
+)
+async def test_a_poison_prompt_fails_and_is_then_refused_by_both_routers(
+    cluster: Poisoned, prompt: list[int], max_kills: int
+) -> None:
+    failed = await record_stream(cluster.deployment, prompt, LONG)
+    await cluster.assert_refused(prompt)
+    assert "workers were lost" in failed.errors[0] and failed.request_id in failed.errors[0]
+    assert 2 <= cluster.kills <= max_kills
+
+
+async def test_the_choices_of_a_poison_prompt_share_its_limit(cluster: Poisoned) -> None:
+    prompt = [*EVERY, 11]
+    # A choice can collect two strikes from its siblings' crashes, and end the request before the fifth crash.
+    for _ in range(5):
+        assert (await record_stream(cluster.deployment, prompt, LONG | {"n": 8})).errors
+    await cluster.assert_refused(prompt)
+    assert 2 <= cluster.kills <= 5
+
+
+async def test_three_unrelated_kills_do_not_fail_a_stream(cluster: Poisoned) -> None:
+    deployment, prompt = cluster.deployment, [5, 6, 7]
+
+    killed: list[str] = []
+
+    async def kill_worker(stream: RecordedStream) -> None:
+        if len(killed) == 3 or stream.deltas < 8 * (len(killed) + 1):
+            return
+        for name, worker in deployment.cluster.workers.items():
+            if name not in killed and (await describe(worker.target)).observation.load.decoding:
+                killed.append(name)
+                worker.child.kill()
+                return
+
+    stream = await record_stream(deployment, prompt, LONG, kill_worker)
+    stream.assert_complete()
+    assert len(killed) == 3 and len(stream.served["attempt_details"]) >= 4
+    again = await record_stream(deployment, prompt, {"max_tokens": 40, "ignore_eos": True})
+    assert again.tokens == stream.tokens[:40]
+
+
+async def test_a_router_quarantines_without_the_catalog_and_later_tells_a_new_router(cluster: Poisoned) -> None:
+    processes, prompt = cluster.deployment.cluster, [*IN_PREFILL, 2]
+    assert await cluster.ask(0, "alice", [1, 2, 3]) == "completed"
+    processes.catalog.kill(signal.SIGSTOP)
+    try:
+        assert "2 workers were lost" in await cluster.ask(0, "alice", prompt)
+        assert "quarantined" in await cluster.ask(0, "alice", prompt)
+    finally:
+        processes.catalog.kill(signal.SIGCONT)
+    await cluster.deployment.wait_until_healthy()
+    alice = Tenant("alice", processes.tenant_secret)
+    key = prompt_key(GenerationRequest("", cluster.deployment.model, tuple(prompt), 3, 1, alice.name, alice.salt))
+    async with processes.open_channel(processes.catalog_target, Role.CATALOG) as channel:
+        catalog = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
+        struck = set()
+        async for message in catalog.WatchCrashes(crashes_pb2.WatchCrashesRequest(), timeout=60):
+            struck |= {(report.worker, report.epoch) for report in message.reports if key in report.strikes}
+            if len(struck) == 2:
+                break
+    router = processes.routers[1]
+    restarts = router.restarts
+    router.kill()
+    await router.wait_restarted(restarts + 1)
+    assert "quarantined" in await cluster.ask(1, "alice", prompt)
+    assert [await cluster.ask(router, "immune", prompt) for router in (0, 1)] == ["completed"] * 2
+    assert cluster.kills == 2
