@@ -70,7 +70,8 @@ def cluster_spec(state: Path, engine: EngineName) -> ClusterSpec:
         from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 
         model = str(write_random_model(state / "random", **SLIDING_WINDOW_MODEL))
-        worker_settings = vllm_settings() | worker_settings
+        # A stream must leave a hung vLLM well before the request counts as hung.
+        worker_settings = vllm_settings() | worker_settings | {"engine_timeout_s": "60"}
     return ClusterSpec(
         state,
         (model,),

@@ -21,6 +21,7 @@ from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.chaos.disks import Disk, mounted_disk
 from tests.support.busy import with_busy_switch
 from tests.support.fault_proxy import FaultProxy
+from tests.support.hang import with_hang_switch
 from tests.support.paths import REPO_ROOT
 
 _RECOVERY_TIMEOUT_S = 300.0
@@ -175,6 +176,8 @@ class ChaosCluster(Cluster):
             ready_timeout_s=_RECOVERY_TIMEOUT_S,
             probe_interval_s=_PROBE_INTERVAL_S,
         )
+        if service == "worker":
+            spec = with_hang_switch(spec)
         self.replicas[spec.name] = Replica(service, self._supervisor.spawn(with_busy_switch(spec)), address)
 
 

@@ -12,15 +12,19 @@ from dataclasses import dataclass
 import grpc
 import httpx
 
+from segue.contracts.v1.common_pb2 import GenerationRequest
+from segue.contracts.v1.worker_pb2 import WorkerGenerateRequest
+from segue.contracts.v1.worker_pb2_grpc import WorkerStub
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.children import State
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
 from tests.chaos.schedule import Fault
-from tests.support import busy
+from tests.support import busy, hang
 
 _AIM_TIMEOUT_S = 8.0
+_HANG_TIMEOUT_S = 300.0
 _BUSY_GAUGES = {"router": "pool_routes"}
 # Clients should not notice a storage fault, so the evidence for one comes from these counters of the workers.
 _SYMPTOMS = {
@@ -38,6 +42,7 @@ class Injection:
     Attributes:
         started: Monotonic time of the injection.
         streams: The requests that were open at that moment, on any replica.
+        healed: Monotonic time at which a replica's fault ended.
         recovery_s: Time from the end of the fault until the replica was in service. Disks have None.
         symptoms: Storage operations that failed meanwhile, and files evicted from a full disk.
     """
@@ -48,6 +53,7 @@ class Injection:
     recovery_s: float | None = None
     symptoms: int = 0
     pause_s: float | None = None
+    healed: float | None = None
 
     @property
     def moved(self) -> int:
@@ -61,6 +67,11 @@ class Injection:
                 return sum(stream.outcome is Outcome.RETRIED for stream in self.streams)
         return 0
 
+    @property
+    def duration_s(self) -> float:
+        """How long the fault lasted. A hang ends when the worker exits, which is when its recovery begins."""
+        return self.fault.duration_s if self.healed is None else self.healed - self.started
+
     def measure_pause(self, injections: Sequence[Injection]) -> None:
         """Set `pause_s` to the longest wait for a token among the streams that no other fault may have frozen."""
         others = [other for other in injections if other is not self]
@@ -69,8 +80,8 @@ class Injection:
 
     def may_freeze(self, stream: Stream) -> bool:
         component, action = self.fault.kind
-        overlaps = self.started < stream.times[-1] and stream.times[0] < self.started + self.fault.duration_s
-        return overlaps and action == "SIGSTOP" and component in ("worker", "router", "ingress")
+        overlaps = self.started < stream.times[-1] and stream.times[0] < self.started + self.duration_s
+        return overlaps and action in ("SIGSTOP", "hang") and component in ("worker", "router", "ingress")
 
 
 class Injector:
@@ -106,6 +117,7 @@ class Injector:
                 await _break_disk(self._cluster.disks[fault.target], fault)
             else:
                 injection.recovery_s = await self._break_replica(self._cluster.replicas[fault.target], fault)
+                injection.healed = time.monotonic() - injection.recovery_s
             self._announce(f"{fault.target}: recovered")
             after = await self._count_symptoms(fault)
             injection.symptoms = int(sum(after[pid] - before[pid] for pid in before.keys() & after.keys()))
@@ -141,6 +153,8 @@ class Injector:
         self._cluster.set_healthy(replica, False)
         if action == "reset":
             self._cluster.proxies[fault.target].reset()
+        elif action == "hang":
+            self.problems += await _hang_until_exit(replica)
         else:
             process.kill(signal.Signals[action])
         await asyncio.sleep(fault.duration_s)
@@ -172,6 +186,21 @@ class Injector:
                     metrics = await self._cluster.metrics(worker)
                     counts[worker.child.pid] = sum(metrics[name] for name in names)
         return counts
+
+
+async def _hang_until_exit(worker: Replica) -> list[str]:
+    """Hang a worker's engine, wait until the worker has exited by itself, and return any problem with that exit."""
+    process = worker.child
+    process.kill(hang.SIGNAL)
+    # The hang shows only while the engine has a job, and its streams may have ended just now.
+    request = GenerationRequest(request_id="hang", tokens=[2], max_new_tokens=64)
+    async with grpc.aio.insecure_channel(worker.address.target) as channel:
+        call = WorkerStub(channel).Generate(WorkerGenerateRequest(request=request))
+        await process.wait_crashed(_HANG_TIMEOUT_S)
+        call.cancel()
+    if process.exit_code == 1 and any("the engine did not" in line for line in process.tail):
+        return []
+    return [f"{worker.name} exited with status {process.exit_code} without reporting its hung engine"]
 
 
 async def _break_disk(disk: Disk, fault: Fault) -> None:

@@ -15,6 +15,7 @@ MIN_COMPLETION = 0.995
 _MUST_SHOW = (
     *(Kind(component, "SIGKILL") for component in ("worker", "router", "ingress", "etcd", "minio")),
     *(Kind(component, "reset") for component in ("worker", "router")),
+    Kind("worker", "hang"),
     *(Kind("disk", action) for action in ("full", "vanished")),
 )
 # One fault can be masked by another. For example, nothing is uploaded to MinIO while etcd is down.

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 STORES = ("etcd", "minio")
 _ACTIONS = {
-    "worker": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),
+    "worker": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy", "hang"),
     "router": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),
     "ingress": ("SIGKILL", "SIGSTOP", "SIGTERM", "busy"),
     "catalog": ("SIGKILL", "SIGSTOP", "SIGTERM", "reset", "busy"),

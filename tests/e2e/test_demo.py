@@ -32,7 +32,7 @@ async def test_demo_passes_on_vllm(tmp_path: Path, soak: bool) -> None:
     flags = ["--engine", "vllm", "--vllm-python", VLLM_PYTHON, "--device", DEVICE, "--report", str(tmp_path)]
     relaxed = {"WORKER": RELAXED_WORKER_SETTINGS | SLOW_GPU_PREFILL, "ROUTER": RELAXED_ROUTER_SETTINGS}
     env = {f"SEGUE_{service}_{name.upper()}": value for service in relaxed for name, value in relaxed[service].items()}
-    env["SEGUE_WORKER_VLLM_TIMEOUT_S"] = vllm_settings()["vllm_timeout_s"]
+    env["SEGUE_WORKER_ENGINE_TIMEOUT_S"] = vllm_settings()["engine_timeout_s"]
     result = await run_command([*SEGUE, "demo", *flags], 1_800, env=os.environ | env)
     print(result.output)
     assert "checks passed" in result.output, "the demo did not reach its end"

@@ -33,7 +33,7 @@ def vllm_settings(arguments: str = "", *, compiled: bool = False) -> dict[str, s
         "engine": "vllm",
         "vllm_python": VLLM_PYTHON,
         "vllm_args": f"{eager} {arguments}".strip(),
-        "vllm_timeout_s": "900",  # A long prefill on a busy machine must not count as a hang.
+        "engine_timeout_s": "900",  # A long prefill on a busy machine must not count as a hang.
         "device": DEVICE,
         "dtype": "float32",
         "page_size": str(VLLM_BLOCK_SIZE),

@@ -157,6 +157,12 @@ class Service:
             log.error("stopping on a failure", reason=reason, exc_info=failure)
         self._stopping.set()
 
+    async def abort(self, reason: str) -> NoReturn:
+        """Turn unready and exit with status 1 at once, for a failure that would block a graceful shutdown."""
+        await self.set_ready(reason)
+        log.error("exiting without a shutdown", reason=reason)
+        _exit_now(EXIT_FAILED)
+
     async def _stop_on_crash(self, work: Coroutine[Any, Any, None], name: str) -> None:
         try:
             await work

@@ -60,6 +60,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
 
     service.on_drain(shut_down)
     await service.enter(worker)
+    service.spawn(_exit_if_hung(worker, service), "engine watchdog")
     await service.start()
     await engine.warm_up()
     export_metrics(service.metrics, worker)
@@ -73,6 +74,15 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         model=info.served_model_name,
         fingerprint=info.model.fingerprint[:16],
     )
+
+
+async def _exit_if_hung(worker: Worker, service: Service) -> None:
+    """Exit without a drain, which would wait for the device.
+
+    Routers then treat the hang as a crash: they resume its streams at once, and count it against the running prompts.
+    Otherwise a prompt that hangs an engine would go on to hang every worker.
+    """
+    await service.abort(await worker.watchdog.wait_for_hang())
 
 
 async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:

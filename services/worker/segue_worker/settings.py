@@ -55,15 +55,19 @@ class WorkerSettings(ServiceSettings):
     max_context: Annotated[int, MODEL] = Field(
         0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
     )
+    engine_timeout_s: Annotated[float | None, MODEL] = Field(
+        None,
+        ge=1,
+        le=3_600,
+        description="Seconds that the engine may make no progress before the worker exits; "
+        "unset: 30, or 120 with vLLM, which compiles some kernels at their first use",
+    )
 
     vllm_python: Annotated[str, VLLM] = Field(
         "", description="Python interpreter of the environment that has vLLM; unset: the worker's own"
     )
     vllm_args: Annotated[str, VLLM] = Field(
         "", description="Engine arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
-    )
-    vllm_timeout_s: Annotated[float, VLLM] = Field(
-        120.0, ge=1, le=3_600, description="Seconds that a started vLLM may be unresponsive before the worker exits"
     )
 
     lanes: Annotated[int, BATCHING] = Field(
@@ -182,6 +186,11 @@ class WorkerSettings(ServiceSettings):
     def model_name(self) -> str:
         """The model's name in the API."""
         return self.served_model_name or Path(self.model).name.removesuffix(".gguf").partition("@")[0]
+
+    @property
+    def effective_engine_timeout_s(self) -> float:
+        """`engine_timeout_s`, or the engine's default."""
+        return self.engine_timeout_s or (120.0 if self.engine == "vllm" else 30.0)
 
     @field_validator("page_size", mode="before")
     @classmethod

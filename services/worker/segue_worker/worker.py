@@ -17,6 +17,7 @@ from segue_worker.endpoint.interpreter import Interpreter
 from segue_worker.endpoint.observer import Observer
 from segue_worker.endpoint.registration import Registration
 from segue_worker.endpoint.servicer import WorkerServicer
+from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import KVStorage
 from segue_worker.kv_transfer.restore.manager import RestoreManager
@@ -51,8 +52,9 @@ class Worker:
         self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)
         self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(engine, storage.restorer)
+        self.watchdog = EngineWatchdog(engine, settings.effective_engine_timeout_s)
         self.interpreter = Interpreter(
-            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, settings.crash_on
+            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog, settings.crash_on
         )
         self.drainer = Drainer(
             self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain

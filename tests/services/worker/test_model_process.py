@@ -46,6 +46,14 @@ async def wait_until_stored(catalog: Process, fingerprint: str, tokens: list[int
             await asyncio.sleep(0.05)
 
 
+def has_exited(pid: int) -> bool:
+    """Return whether a process is gone, or only waits to be reaped by whichever process adopted it."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
@@ -97,7 +105,7 @@ async def test_a_conversation_continues_on_another_worker_and_after_a_kill(
 async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
     catalog: Process, s3_settings: dict[str, str], tmp_path: Path
 ) -> None:
-    settings = {"model": str(write_random_model(tmp_path)), "vllm_timeout_s": "20"}
+    settings = {"model": str(write_random_model(tmp_path)), "engine_timeout_s": "20"}
     worker = worker_process(catalog, **(vllm_settings() | s3_settings | settings)).start()
     try:
         await until(lambda: "starting vLLM" in worker.output)
@@ -112,8 +120,7 @@ async def test_a_worker_is_live_while_vllm_starts_and_exits_when_it_hangs(
         os.kill(host, signal.SIGSTOP)
         assert await worker.exit_code() == 1
         # A checkpoint may still have been running.
-        assert re.search("vLLM did not (answer a ping|copy staging slot 0) within 20 s", worker.output), worker.output
-        with pytest.raises(ProcessLookupError):
-            os.kill(host, 0)
+        assert re.search("the engine did not (answer a ping|copy KV cache) within", worker.output), worker.output
+        await until(lambda: has_exited(host))
     finally:
         worker.stop()

@@ -61,6 +61,7 @@ from segue_worker.endpoint.fault_injection import crash_if_triggered
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 from segue_worker.endpoint.sinks import ResponseSink
 from segue_worker.endpoint.tracing import AssignmentTrace
+from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import (
     AdmissionError,
     CheckpointRange,
@@ -104,6 +105,7 @@ class Interpreter:
         restores: RestoreManager,
         checkpointer: Checkpointer,
         heartbeats: HeartbeatSender,
+        watchdog: EngineWatchdog,
         crash_on: tuple[int, ...] = (),
     ) -> None:
         self.machine = machine
@@ -114,6 +116,7 @@ class Interpreter:
         self._restores = restores
         self._checkpointer = checkpointer
         self._heartbeats = heartbeats
+        self._watchdog = watchdog
         self._crash_on = crash_on
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}
@@ -183,6 +186,7 @@ class Interpreter:
         Results are sent last, after a heartbeat. A client may send its next turn as soon as it has the result, and
         the router must know by then that the prefix is cached here.
         """
+        self._watchdog.observe(events)
         self._held_results = []
         try:
             for event in events:
@@ -249,6 +253,7 @@ class Interpreter:
                     effect.offer, self._admitted[effect.offer.assignment].reservation, self._inbox.feed
                 )
             case StartRun():
+                self._watchdog.job_submitted(effect.assignment)
                 self._engine.submit(effect.assignment)
             case Stop():
                 if not self._restores.stop(effect.assignment):

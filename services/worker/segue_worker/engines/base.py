@@ -132,6 +132,13 @@ class ResidencyUpdate:
     snapshot: bool
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class PendingCall:
+    """One unfinished call to the device or the engine's process. `task` completes "the engine did not ..."."""
+
+    task: str
+
+
 # --- Admission ---
 
 
@@ -413,6 +420,13 @@ class Engine(KVConnector, Protocol):
 
     def stats(self) -> EngineStats:
         """Return current KV cache usage and counters."""
+        ...
+
+    def pending_calls(self) -> Collection[PendingCall]:
+        """Return the calls other than steps that are under way, such as copies of KV cache.
+
+        The worker's watchdog times these and the steps, so an engine needs no timeouts of its own.
+        """
         ...
 
     def prefill_costs(self) -> Sequence[PrefillCost]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 from segue.continuation.chain import CHUNK_TOKENS, root
@@ -40,6 +41,7 @@ from segue_worker.engines.base import (
     EventSink,
     GroupKV,
     JobEnded,
+    PendingCall,
     PrefillFinished,
     PrefillProgress,
     RangeCompleted,
@@ -73,6 +75,7 @@ class PagedEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._prefilled_tokens = 0
+        self._copies: set[PendingCall] = set()  # The capture thread also adds to this.
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
@@ -222,7 +225,8 @@ class PagedEngine(Engine):
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         target = self._load_targets[assignment][chunk.entry.chunk.hash]
-        await self._write_pages(target.groups, objects)
+        with self._copying("copy KV cache to the device"):
+            await self._write_pages(target.groups, objects)
         self.pool.mark_loaded(assignment, target)
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
@@ -238,7 +242,9 @@ class PagedEngine(Engine):
         if capture is None:
             return None
         try:
-            return {pages.group: self._read_pages(pages) for pages in capture.groups if pages.group not in skip_groups}
+            with self._copying("copy KV cache from the device"):
+                groups = (pages for pages in capture.groups if pages.group not in skip_groups)
+                return {pages.group: self._read_pages(pages) for pages in groups}
         finally:
             self.pool.end_capture(capture)
 
@@ -260,6 +266,17 @@ class PagedEngine(Engine):
         return EngineStats(
             self.pool.pages(), self.pool.evicted_pages(), len(self._coalescer), prefilled_tokens=self._prefilled_tokens
         )
+
+    def pending_calls(self) -> Collection[PendingCall]:
+        return self._copies.copy()
+
+    @contextmanager
+    def _copying(self, task: str) -> Iterator[None]:
+        self._copies.add(call := PendingCall(task))
+        try:
+            yield
+        finally:
+            self._copies.remove(call)
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
         changes = self.pool.changes_since(version)

@@ -47,6 +47,7 @@ from segue_worker.engines.base import (
     GroupKV,
     JobEnded,
     JobStarted,
+    PendingCall,
     PrefillFinished,
     PrefillProgress,
     RangeCompleted,
@@ -76,7 +77,6 @@ class VllmEngine(Engine):
     Args:
         info: The engine's fixed properties.
         process: The host.
-        timeout_s: How long the host may be unresponsive.
 
     Attributes:
         last_update: The host's latest message, which has the scheduler's own counts.
@@ -84,12 +84,12 @@ class VllmEngine(Engine):
 
     _sink: EventSink
 
-    def __init__(self, info: EngineInfo, process: HostProcess, timeout_s: float) -> None:
+    def __init__(self, info: EngineInfo, process: HostProcess) -> None:
         self.process = process
         self.last_update = protocol.Update((), {}, {}, process.ready.total_blocks, 0, 0)
         self._info = info
         self._event_loop = asyncio.get_running_loop()
-        self._host = HostConnection(process, timeout_s, self._on_update, self._on_failure)
+        self._host = HostConnection(process, self._on_update, self._on_failure)
         self._staging = StagingSlots(process.staging, process.ready, self._host)
         self._ledger = BlockLedger(process.ready)
         self._prefixes = PrefixTree(info)
@@ -395,6 +395,9 @@ class VllmEngine(Engine):
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_rows,
         )
+
+    def pending_calls(self) -> Collection[PendingCall]:
+        return self._host.pending_calls()
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self._costs.prefill_table()

@@ -50,7 +50,7 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
         raise StartError(error.problem, remedy=error.remedy) from error
     blocks, context = process.ready.total_blocks, info.model.max_context
     log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, block_size=info.page_size)
-    return VllmEngine(info, process, settings.vllm_timeout_s)
+    return VllmEngine(info, process)
 
 
 def vllm_arguments(settings: WorkerSettings) -> tuple[str, ...]:

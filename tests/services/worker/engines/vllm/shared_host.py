@@ -28,7 +28,7 @@ async def shared_host(settings: WorkerSettings) -> AsyncIterator[Callable[[], Aw
     async def new_engine() -> VllmEngine:
         nonlocal engine
         await engine.aclose()
-        engine = VllmEngine(engine.describe(), process, settings.vllm_timeout_s)
+        engine = VllmEngine(engine.describe(), process)
         return engine
 
     try:

@@ -11,6 +11,7 @@ import pytest
 
 from segue.controller.protocol import FinishReason
 from segue.supervision import handle_crashes
+from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
@@ -20,9 +21,9 @@ from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, 
 
 
 @asynccontextmanager
-async def scripted(timeout_s: float = 600):
+async def scripted():
     host = ScriptedHost(make_ready(blocks=100))
-    driver = Driver(VllmEngine(make_info(host.ready), host, timeout_s))
+    driver = Driver(VllmEngine(make_info(host.ready), host))
     try:
         yield driver, host
     finally:
@@ -155,41 +156,43 @@ async def test_a_preemption_is_counted_and_logged_and_the_job_continues() -> Non
         assert (run.tokens, len(run.events_of(PrefillFinished))) == ((7, 8), 1)
 
 
-@pytest.mark.parametrize("symptom", ["was killed by signal 9", "did not answer a ping", "did not run a step"])
-async def test_a_dead_or_hung_host_fails_its_jobs_and_stops_the_worker(symptom: str) -> None:
+async def test_a_dead_host_fails_its_jobs_and_stops_the_worker() -> None:
     crashes = []
     with handle_crashes(lambda _, error: crashes.append(str(error))):
-        async with scripted(timeout_s=0.05) as (driver, host):
-            host.answers_pings = "ping" not in symptom
+        async with scripted() as (driver, host):
             run = driver.submit(driver.reserve(prompt(20)))
-            if "killed" in symptom:
-                host.die()
+            host.die()
             ended = (await driver.finish(run)).events[-1]
-            assert symptom in ended.error and not ended.invalid and crashes == [ended.error]
+            assert "was killed by signal 9" in ended.error and not ended.invalid and crashes == [ended.error]
             assert (await driver.generate(prompt(20))).events[-1].error
             assert_no_pages_in_use(driver.engine)
 
 
-async def test_an_idle_host_is_healthy_but_a_stuck_copy_is_not(objects: StoredObjects) -> None:
-    crashes = []
-    with handle_crashes(lambda _, error: crashes.append(str(error))):
-        async with scripted(timeout_s=0.05) as (driver, host):
-            await until(lambda: len(host.commands) > 50)
-            chain = stored_chain(driver.info.model, prompt(256))
-            run = driver.reserve(prompt(300), chain=chain)
-            with pytest.raises(RuntimeError, match="could not load"):
-                await driver.load(run, driver.engine.plan_load(run.assignment, chain), objects)
-            assert driver.engine.finish_load(run.assignment, 256) == 0
-    assert len(crashes) == 1 and "did not copy" in crashes[0]
+async def test_an_idle_host_is_healthy_while_it_answers_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_worker.engines.vllm.connection._PING_INTERVAL_S", 0.001)
+    async with scripted() as (driver, host):
+        watchdog = EngineWatchdog(driver.engine, timeout_s=1)
+        for now_s in range(5):
+            host.commands.clear()
+            await until(lambda: len(host.commands) > 1)
+            assert watchdog.check(now_s * 100) is None
+        host.answers_pings = False
+        host.commands.clear()
+        await host.take(protocol.Ping)
+        assert watchdog.check(1_000) is None
+        assert "did not answer a ping" in watchdog.check(1_001)
 
 
-async def test_jobs_that_end_without_a_step_are_not_a_hang() -> None:
-    async with scripted(timeout_s=0.1) as (driver, host):
-        waiting = driver.submit(driver.reserve(prompt(20)))
-        await host.take(protocol.Submit)
-        while host.commands.count(protocol.Ping()) < 40:
-            run = driver.submit(driver.reserve(prompt(20)))
-            job = (await host.take(protocol.Submit)).job
-            await host.report(protocol.Ended(job, error="invalid grammar", invalid=True), protocol.Released(job))
-            await driver.finish(run)
-        assert not waiting.events
+async def test_a_stuck_copy_is_a_hang(objects: StoredObjects) -> None:
+    async with scripted() as (driver, host):
+        watchdog = EngineWatchdog(driver.engine, timeout_s=1)
+        chain = stored_chain(driver.info.model, prompt(256))
+        run = driver.reserve(prompt(300), chain=chain)
+        loading = asyncio.create_task(driver.load(run, driver.engine.plan_load(run.assignment, chain), objects))
+        await host.take(protocol.Load)
+        assert watchdog.check(0) is None
+        assert "did not copy KV cache" in watchdog.check(1)
+        await driver.engine.aclose()
+        with pytest.raises(RuntimeError, match="could not load"):
+            await loading
+        assert driver.engine.finish_load(run.assignment, 256) == 0
