@@ -92,15 +92,15 @@ def _guard(behavior: Behavior, method: str) -> Behavior:
 async def _check_client(method: str, context: Any) -> None:
     match = _USER_AGENT.search(str(dict(context.invocation_metadata() or ()).get("user-agent", "")))
     version, own = match[1] if match else "", str(PROTOCOL_VERSION)
+    await context.send_initial_metadata(((_KEY, own),))  # A refused client logs the mismatch too.
     if version != own and (version or Role.OPERATOR not in ALLOWED_ROLES[method]):
         error = ProtocolVersionError(version, own)
         _log_refusal(method, error, client=context.peer(), method=method.removeprefix("/"))
         raise error
-    await context.send_initial_metadata(((_KEY, own),))
 
 
 async def check_server(call: Any, server: str) -> None:
-    """Check the version of a server that has answered `call`. `server` names it in the log.
+    """Check the version of the server that has answered `call` or refused it. `server` names it in the log.
 
     Raises:
         grpc.aio.AioRpcError: If the version differs. This is the error that a server sends for the same reason.
@@ -115,7 +115,12 @@ async def check_server(call: Any, server: str) -> None:
 
 async def checked_response(call: Any, server: str) -> Any:
     """Return the response of a unary call, after `check_server`."""
-    response = await call
+    try:
+        response = await call
+    except grpc.aio.AioRpcError as error:
+        if error.code() is ProtocolVersionError.code:
+            await check_server(call, server)
+        raise
     await check_server(call, server)
     return response
 

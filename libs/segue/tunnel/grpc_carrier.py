@@ -96,11 +96,8 @@ class ClientCarrier:
         """Return the next message, or None at the end of the stream."""
         pending, self._next_read = self._next_read, None
         try:
-            data = await (pending.result() if pending is not None else self._call.read())
+            data = await (pending.result() if pending is not None else self._read_first())
             if data is not _EOF:
-                if self._check_server is not None:
-                    await self._check_server(self._call, self._peer)
-                    self._check_server = None
                 # Read ahead, so that gRPC fetches the next message while this one is processed.
                 self._next_read = _EagerCall(self._call.read())
         except grpc.aio.AioRpcError as error:
@@ -108,6 +105,18 @@ class ClientCarrier:
         except (grpc.aio.BaseError, asyncio.InvalidStateError) as error:
             raise CarrierLostError(str(error)) from None
         return None if data is _EOF else bytes(data)
+
+    async def _read_first(self) -> Any:
+        """Read the first message, and check the server if it has answered or refused the call."""
+        try:
+            data = await self._call.read()
+        except grpc.aio.AioRpcError as error:
+            if self._check_server is not None and error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                await self._check_server(self._call, self._peer)
+            raise
+        if self._check_server is not None and data is not _EOF:
+            await self._check_server(self._call, self._peer)
+        return data
 
     async def write(self, data: bytes) -> None:
         """Send one message."""

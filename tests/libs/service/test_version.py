@@ -5,18 +5,20 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, worker_pb2_grpc
 from segue.contracts.v1 import registration_pb2 as pb
 from segue.service import version
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue.service.version import PROTOCOL_VERSION, checked_response, checked_stream
+from segue.tunnel.errors import CarrierLostError
+from segue.tunnel.grpc_carrier import dial, with_attach
 
 
 class Catalog(catalog_pb2_grpc.CatalogServicer):
@@ -39,6 +41,8 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Mock:
 async def served() -> AsyncIterator[str]:
     server = GrpcServer("127.0.0.1:0", Transport())
     server.add(Catalog(), catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
+    add_worker = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker", Mock())
+    server.add(worker_pb2_grpc.WorkerServicer(), add_worker, "segue.v1.Worker")
     await server.start()
     try:
         yield server.target
@@ -97,3 +101,19 @@ async def test_a_server_without_a_version_is_refused(log: Mock) -> None:
     finally:
         await server.stop(None)
     log.error.assert_called_once()
+
+
+async def test_a_refused_service_logs_the_mismatch_too(log: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    check_client = version._check_client
+
+    async def check_as_newer_server(method: str, context: Any) -> None:
+        with patch.object(version, "PROTOCOL_VERSION", PROTOCOL_VERSION + 1):
+            await check_client(method, context)
+
+    monkeypatch.setattr(version, "_check_client", check_as_newer_server)
+    async with served() as target, open_channel(target, Transport()) as channel:
+        await assert_refused(register(channel), f"the server has {PROTOCOL_VERSION + 1}")
+        carrier = dial(channel, "tunnel", "segue.v1.Worker", check_server=version.check_server)
+        with pytest.raises(CarrierLostError, match=f"the server has {PROTOCOL_VERSION + 1}"):
+            await carrier.read()
+    assert {call.kwargs.get("server") for call in log.error.call_args_list} == {None, "catalog", "tunnel"}
